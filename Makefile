@@ -49,7 +49,7 @@ demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 test: $(VENV)/.installed-dev test-packages ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
 
-# The wheel's files take precedence over the borrowed packages, and the safe path excludes the checkout.
+# The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
 compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
 	rm -rf $(COMPILED)
 	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
@@ -210,10 +210,10 @@ compiler-packages:
 
 soak-packages:
 	@$(call programs,apache2 uwsgi node keepalived) || $(call apt,apache2-bin uwsgi-core uwsgi-plugin-python3 nodejs keepalived)
-	@# Debian has no Traefik. Without either, the test that wants it is left out, and says so.
+	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.
 	@$(call programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/traefik --channel conda-forge traefik
-	@# Clients of language models are heavy, and nothing of ours needs them: they live apart.
+	@# The LLM client libraries are large and only tests use them, so they get their own environment.
 	@[ -e out/models/ready ] || { $(PYTHON) -m venv out/models \
 	  && out/models/bin/pip install --quiet openai anthropic ollama && touch out/models/ready; }
 
@@ -229,7 +229,7 @@ release-packages:
 bench-packages:
 	@$(call programs,nginx haproxy caddy wrk ip h2load) || $(call apt,$(BENCH_PACKAGES))
 
-# Servers live in /usr/sbin, which is not in everyone's PATH.
+# Servers are installed in /usr/sbin, which is not in everyone's PATH.
 programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)
 
 # As root on Debian, install the packages without starting their services. Otherwise print the command and stop.

@@ -45,7 +45,7 @@ KEPT_BY_ACCORD = '\n[route.all]\nupstream = "app"\ncache = true\n'
 def change(path: Path, old: str, new: str) -> None:
     """Replace text in a config file that `programs` has written."""
     text = path.read_text()
-    assert old in text, f"{old} is no part of {path}"
+    assert old in text, f"{old} does not occur in {path}"
     path.write_text(text.replace(old, new))
 
 
@@ -74,7 +74,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=3, help="of one turn")
     parser.add_argument(
-        "--rate", type=float, default=1000.0, help="requests a second; 0: all it can"
+        "--rate", type=float, default=1000.0, help="requests per second; 0 means unlimited"
     )
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     options = parser.parse_args()

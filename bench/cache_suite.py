@@ -89,7 +89,7 @@ def await_port(port: int, log: Path) -> None:
         with suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
             return
         time.sleep(0.1)
-    raise BenchError(f"nobody listens on {port}:\n{log.read_text()}")
+    raise BenchError(f"no server is listening on {port}:\n{log.read_text()}")
 
 
 def run(suite: Path, url: str, folder: Path, only: str) -> list[tuple[str, str, str, object]]:
@@ -146,7 +146,7 @@ def main() -> int:
     parser.add_argument("--url", help="a cache that runs already")
     parser.add_argument("--port", type=int, default=0, help="where that expects its backend")
     parser.add_argument("--suite", type=Path, help="a checkout of the suite; default: fetched")
-    parser.add_argument("--only", default="", help="one test, with all that was said")
+    parser.add_argument("--only", default="", help="run one test and print its full output")
     options = parser.parse_args()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-suite-")))

@@ -85,7 +85,7 @@ class Visitor:
         """Read a complete response, which must be successful."""
         head = self.until(b"\r\n\r\n")
         if not head.startswith((b"HTTP/1.1 200", b"HTTP/1.1 101")):
-            raise BenchError(f"not what was asked for: {head.decode()}")
+            raise BenchError(f"unexpected response: {head.decode()}")
         if length := _LENGTH.search(head):
             self.take(int(length[1]))
         elif b"chunked" in head:
@@ -94,7 +94,7 @@ class Visitor:
     def _read(self) -> None:
         data = self._sock.recv(65536)
         if not data:
-            raise BenchError("the connection ended before its answer")
+            raise BenchError("the connection closed before the response arrived")
         self._got += data
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ def visits() -> Iterator[tuple[str, str, Visit]]:
     yield "a connection for each", "plain", together(partial(come_anew, "/1k"))
     yield "a plugin that sets a field", "fields", together(partial(ask, "/django"))
     yield "a file of 1 KiB", "inside", together(partial(ask, "/site/1k"))
-    yield "a kept answer of 1 KiB", "inside", together(partial(ask, "/kept"))
+    yield "a cached response of 1 KiB", "inside", together(partial(ask, "/kept"))
     yield "over TLS", "tls", together(partial(ask, "/django", tls=True))
     yield "by HTTP/2", "http2", partial(stream, "/django")
     yield "a WebSocket message and its echo", "plain", together(chat)

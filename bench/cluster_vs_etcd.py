@@ -522,7 +522,7 @@ def main() -> int:
     parser.add_argument("--only", default=",".join(MEASURES), help="of " + ", ".join(MEASURES))
     parser.add_argument("--no-etcd", dest="etcd", action="store_false")
     parser.add_argument(
-        "--store", action="store_true", help="beside Accord on etcd, not etcd alone"
+        "--store", action="store_true", help="compare with Accord on etcd instead of etcd alone"
     )
     parser.add_argument("--seconds", type=float, default=8.0, help="for each figure")
     parser.add_argument("--kills", type=int, default=10)

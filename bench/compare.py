@@ -430,7 +430,7 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
         f"Median of {arguments.rounds} rounds in turn, {arguments.seconds} s each; "
         f"wrk, {CONNECTIONS} connections, {kind}; access logs and keep-alive on for all.",
         "",
-        "| body | proxy | CPU µs a request | x nginx | x HAProxy | requests/s | p99 ms "
+        "| body | proxy | CPU µs/request | x nginx | x HAProxy | requests/s | p99 ms "
         "| core 0 busy |",
         "|---|---|---:|---:|---:|---:|---:|---:|",
     ]
@@ -547,7 +547,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     parser.add_argument("--out", type=Path, help="write the table to this file too")
     parser.add_argument("--chart", type=Path, help="draw the costs into this file, as SVG")
-    parser.add_argument("--keep", type=Path, help="use this folder and leave it: configs, logs")
+    parser.add_argument("--keep", type=Path, help="keep the configs and logs in this directory")
     arguments = parser.parse_args()
     if arguments.tls:
         arguments.only = [name for name in arguments.only if name in TLS_NAMES]

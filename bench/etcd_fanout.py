@@ -147,7 +147,7 @@ def main() -> int:
     """Read the command line, measure, print."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--replicas", type=int, default=100)
-    parser.add_argument("--rate", type=float, default=20.0, help="writes a second")
+    parser.add_argument("--rate", type=float, default=20.0, help="writes per second")
     parser.add_argument("--seconds", type=float, default=10.0)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="bench-replicas-") as folder:

@@ -40,7 +40,7 @@ VISITS = {
     "first": "1 KiB",
     "changed": "1 KiB, of which the browser has an older one",
     "known": "1 KiB, which the browser has: 304",
-    "gzip": "1 KiB, as the .gz that lies beside it",
+    "gzip": "1 KiB, precompressed as a .gz file",
     "large": "1 MiB",
     "download": "1 MiB, the same for all",
     "calm": "1 KiB, a thousand a second",
@@ -121,8 +121,8 @@ def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
     heads = ", ".join(lua_string(request(proxy, visit, path)) for path in paths_of(visit))
     script = folder / "files.lua"
     script.write_text(
-        f"local heads = {{ {heads} }}\n"
-        f"function request() return heads[math.random(#heads)] end\n{RESULT}"
+        f"local blocks = {{ {heads} }}\n"
+        f"function request() return blocks[math.random(#blocks)] end\n{RESULT}"
     )
     at_once = LARGE_AT_ONCE if visit in ("large", "download") else CONNECTIONS
     return press(proxy, proxy.port, script, at_once, seconds)
@@ -136,7 +136,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=2, help="of one turn")
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     options = parser.parse_args()
-    print("| CPU µs a request | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
+    print("| CPU µs/request | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="files-")))
         both = servers(folder, options.lb, stack)

@@ -154,7 +154,7 @@ def carry(octets: list[bytes], kind: str) -> None:
         if http2:
             loop.call_soon(loop.stop)  # Writes happen at the end of a loop iteration.
             loop.run_forever()
-    assert asks.written > len(octets) * len(backends) * 1024, "all are answered"
+    assert asks.written > len(octets) * len(backends) * 1024, "every request must get a response"
 
 
 def connect(server: ProxyServer, transport: Transport) -> Any:

@@ -482,7 +482,7 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
         await see("it is back, with another pod", "", 15)
         shown[-1] += f" the new pod has {sum(pod == late.address for pod, _ in ARRIVED.values())}"
         token.write_text("nobody")
-        await see("the token is over", "rejected the token", 100)
+        await see("the token has expired", "rejected the token", 100)
         token.write_text("reader")
         roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop/rolebindings/lb"
         await cluster.ask("DELETE", roles)
@@ -555,7 +555,7 @@ def main() -> None:
     parser.add_argument("--replaced", type=int, default=50)
     parser.add_argument("--pause", type=float, default=1.0, help="seconds between two pods")
     parser.add_argument(
-        "--pre-stop", type=float, default=0.0, help="seconds that pods go on serving"
+        "--pre-stop", type=float, default=0.0, help="seconds that terminating pods keep serving"
     )
     parser.add_argument("--ttl", type=int, default=30, help="of the name in DNS")
     parser.add_argument("--only", default="pods,rest,outages")

@@ -468,7 +468,7 @@ async def change_config(cluster: Cluster, kubelet: Kubelet) -> None:
         said = [await each.get("/new") for each in kubelet.containers.values()]
         return said == ["new"] * 3
 
-    print(f"a changed ConfigMap is in force {await until('its route', known):.0f} s after kubelet")
+    print(f"a changed ConfigMap is applied {await until('its route', known):.0f} s after kubelet")
 
 
 async def start_without_source(cluster: Cluster, kubelet: Kubelet) -> None:
@@ -482,7 +482,7 @@ async def start_without_source(cluster: Cluster, kubelet: Kubelet) -> None:
         return container.restarts > before and await container.get("/") == "ok"
 
     took = await until("it to serve again", serves)
-    print(f"killed while the API server was away, {container.name} served again after {took:.0f} s")
+    print(f"killed while the API server was down, {container.name} served again after {took:.0f} s")
     cluster.signal("kube-apiserver", signal.SIGCONT)
 
 

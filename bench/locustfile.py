@@ -111,7 +111,7 @@ class Visit(Person):
     def follow(self) -> None:
         """Read an event stream to its end, and report the time until its first event.
 
-        The backend spreads its events over 2.6 s, so the total time says nothing about the proxy.
+        The backend spreads its events over 2.6 s, so the total time does not measure the proxy.
         """
         started = time.perf_counter()
         with self.client.get(

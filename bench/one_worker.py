@@ -58,7 +58,7 @@ async def serve(path: str) -> None:
     ended = asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, ended.set)
     log = server.worker.log
-    assert log is not None, "the file says where it is"
+    assert log is not None, "the config sets the log's path"
     # Lets the benchmark attribute log lines to the right measurement.
     loop.add_signal_handler(signal.SIGUSR1, log.flush)
     await ended.wait()

@@ -69,7 +69,7 @@ class Connection(asyncio.Protocol):
         """Report the lost connection to a waiting caller."""
         self._transport = None
         if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_exception(exc or ConnectionError("closed before an answer"))
+            self._waiting.set_exception(exc or ConnectionError("closed before a response"))
 
 
 def answer_in(data: bytes) -> tuple[bytes, bytes] | None:
@@ -96,7 +96,7 @@ def answer_in(data: bytes) -> tuple[bytes, bytes] | None:
         return None
     if head[9:12] in (b"204", b"304"):
         return head, b""
-    raise ValueError(f"an answer without a length: {head!r}")
+    raise ValueError(f"the response has no Content-Length: {head!r}")
 
 
 def request(

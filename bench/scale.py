@@ -102,7 +102,7 @@ async def until_ready(process: subprocess.Popen[bytes], admin: int) -> None:
     deadline = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < deadline:
         if process.poll() is not None:
-            raise BenchError("Accord ended; its log lies beside its config")
+            raise BenchError("Accord exited; its log is in the same directory as its config")
         with contextlib.suppress(OSError, TimeoutError):
             connection = await Connection.open(admin)
             status, _ = await connection.ask(request("GET", "/readyz"))

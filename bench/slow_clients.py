@@ -88,7 +88,7 @@ def await_answer(port: int) -> None:
             time.sleep(0.1)
         else:
             return
-    raise programs.BenchError(f"nobody answers on port {port}")
+    raise programs.BenchError(f"no server responds on port {port}")
 
 
 def measure(folder: Path, lb: str) -> None:

@@ -78,7 +78,7 @@ def first_answer(way: str, options: argparse.Namespace, backend: int) -> float:
                     fetch(port, "/1k")
                     return time.monotonic() - began
                 time.sleep(STEP_S)
-            raise BenchError(f"{way} gives no answer:\n{tail(said)}")
+            raise BenchError(f"{way} does not respond:\n{tail(said)}")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

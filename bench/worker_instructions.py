@@ -165,7 +165,9 @@ def main() -> int:
     parser.add_argument("--only", default=",".join(NAMES), help=f"some of {', '.join(NAMES)}")
     parser.add_argument("--visits", default="", help="words of their names, with commas between")
     parser.add_argument("--python", type=Path, default=COMPILED, help="whose `lb` is counted")
-    parser.add_argument("--keep", type=Path, help="a folder that stays, for callgrind_annotate")
+    parser.add_argument(
+        "--keep", type=Path, help="keep the output in this directory, for callgrind_annotate"
+    )
     given = parser.parse_args()
     names = [name for name in NAMES if name in given.only.split(",")]
     words = given.visits.lower().split(",")

@@ -5,8 +5,8 @@
 # Actual: get_url fails. uri with `dest` replaces the file with the partial content, and reports
 # status 200 and the announced size.
 #
-#   get_url: FAILED, 4 octets in the file, as before
-#   uri: CHANGED, OK (100000 bytes), 40000 octets in the file
+#   get_url: FAILED, 4 bytes in the file, as before
+#   uri: CHANGED, OK (100000 bytes), 40000 bytes in the file
 #
 # Behind a proxy: A backend that dies during a download, or a proxy timeout, leaves a partial
 # program or configuration file on a host, and Ansible reports success. Use get_url with `checksum`.
@@ -42,9 +42,9 @@ run() {  # module; prints its result, and how much is in the file
   venv/bin/ansible localhost -c local -e "ansible_python_interpreter=$work/venv/bin/python" -m "$1" \
     -a "url=http://127.0.0.1:$(cat port)/ dest=$work/$1 force=true use_proxy=false" > log 2>&1 || true
   said=$(grep -o 'FAILED\|CHANGED\|OK ([0-9]* bytes)' log | paste -sd, | sed 's/,/, /')
-  echo "$1: $said, $(wc -c < "$1") octets in the file"
+  echo "$1: $said, $(wc -c < "$1") bytes in the file"
 }
 run get_url | sed 's/$/, as before/'
 uri=$(run uri)
 echo "$uri"
-[[ $uri = "uri: CHANGED, OK (100000 bytes), 40000 octets in the file" ]]
+[[ $uri = "uri: CHANGED, OK (100000 bytes), 40000 bytes in the file" ]]

@@ -5,7 +5,7 @@
 # Actual: A handler that runs longer than that also counts as idle. The connection closes without a
 # response while the handler keeps running. An event stream with a pause is closed too.
 #
-#   an answer after 15 s: curl: (52) Empty reply from server
+#   a response after 15 s: curl: (52) Empty reply from server
 #   the handler: done
 #   events, 15 s apart: data: 1, then curl: (18)
 #
@@ -50,7 +50,7 @@ report=$(curl -sS --max-time 30 "$url/report" 2>&1 || true)
 wait $! || true
 until [ -s said ]; do kill -0 "$server"; sleep 0.1; done
 
-echo "an answer after 15 s: $report"
+echo "a response after 15 s: $report"
 cat said
 echo "events, 15 s apart: $(grep data events | paste -sd' '), then $(grep -o '^curl: ([0-9]*)' end)"
 [[ $report = *"Empty reply"* ]] && ! grep -q 'data: 2' events

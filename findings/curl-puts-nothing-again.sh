@@ -6,9 +6,9 @@
 # Actual: The second attempt sends an empty file, which the server accepts. curl prints nothing and
 # exits with status 0. `--data-binary @-` works because it keeps the data in memory.
 #
-#   PUT of 6 octets: 503
-#   PUT of 0 octets: 200
-#   status 0, stored: 0 octets
+#   PUT of 6 bytes: 503
+#   PUT of 0 bytes: 200
+#   status 0, stored: 0 bytes
 #
 # Behind a proxy: A 503 during a backend restart, the very case that `--retry` is for, replaces the
 # last good backup with an empty one. Write to a file first and upload that file.
@@ -34,7 +34,7 @@ class Store(BaseHTTPRequestHandler):
             body += self.rfile.read(size)
             self.rfile.readline()
         self.rfile.readline()
-        print(f"PUT of {len(body)} octets: {Store.status}", flush=True)
+        print(f"PUT of {len(body)} bytes: {Store.status}", flush=True)
         if Store.status == 200:
             open("stored", "wb").write(body)
         self.send_response(Store.status)
@@ -56,5 +56,5 @@ server=$!
 until [ -s port ]; do kill -0 "$server"; sleep 0.1; done
 
 echo hello | curl/bin/curl -q -s --noproxy '*' --retry 5 -T - "http://127.0.0.1:$(cat port)/backup"
-echo "status $?, stored: $(wc -c < stored) octets"
+echo "status $?, stored: $(wc -c < stored) bytes"
 [ ! -s stored ]

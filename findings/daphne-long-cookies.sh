@@ -5,8 +5,8 @@
 # Actual: If a header line exceeds 16 KiB, the connection closes without a response and nothing is
 # logged.
 #
-#   15,000 octets of cookies: 200
-#   17,000 octets of cookies: curl: (52) Empty reply from server
+#   15,000 bytes of cookies: 200
+#   17,000 bytes of cookies: curl: (52) Empty reply from server
 #
 # Behind a proxy: A user with more cookies than others gets a 502 for every page. A GET is retried
 # on the next server, which behaves the same, so all servers appear to have failed. Enough
@@ -36,5 +36,5 @@ ask() {
 }
 short=$(ask 15000)
 long=$(ask 17000 || true)
-printf '15,000 octets of cookies: %s\n17,000 octets of cookies: %s\n' "$short" "$long"
+printf '15,000 bytes of cookies: %s\n17,000 bytes of cookies: %s\n' "$short" "$long"
 [ "$short" = 200 ] && [[ $long = *"Empty reply"* ]]

@@ -7,8 +7,8 @@
 # request.body is empty. The view runs, and the client receives a 200.
 #
 # Output seen:
-#   with a length: 200, 5 octets
-#   in chunks: 200, 0 octets
+#   with a length: 200, 5 bytes
+#   in chunks: 200, 0 bytes
 #
 # Behind a proxy: A proxy that buffers bodies and sends their length (nginx, by default) hides the
 # problem. One that streams them loses uploads without an error. Accord sends the length of bodies
@@ -28,7 +28,7 @@ from django.http import HttpResponse
 from django.urls import path
 
 settings.configure(SECRET_KEY="x", ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], MIDDLEWARE=[])
-urlpatterns = [path("", lambda request: HttpResponse(f"{len(request.body)} octets"))]
+urlpatterns = [path("", lambda request: HttpResponse(f"{len(request.body)} bytes"))]
 application = get_wsgi_application()
 PYTHON
 venv/bin/gunicorn --bind "unix:$folder/socket" --log-level error site_of_one:application &
@@ -45,4 +45,4 @@ done
 length="with a length: $(ask)"
 chunks="in chunks: $(ask --header 'Transfer-Encoding: chunked')"
 printf '%s\n%s\n' "$length" "$chunks"
-[ "$length" = "with a length: 200, 5 octets" ] && [ "$chunks" = "in chunks: 200, 0 octets" ]
+[ "$length" = "with a length: 200, 5 bytes" ] && [ "$chunks" = "in chunks: 200, 0 bytes" ]

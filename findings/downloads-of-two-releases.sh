@@ -7,12 +7,12 @@
 # one. If the new file is shorter than the part already downloaded, curl and Wget treat that part as
 # complete.
 #
-#   curl, long: 400000 old, 600000 new octets, status 0
-#   curl, short: 400000 old octets, status 0
-#   wget, long: 400000 old, 600000 new octets, status 0
-#   wget, short: 400000 old octets, status 0
-#   aria2c, long: 393216 old, 606784 new octets, status 0
-#   aria2c, short: 400000 old octets, status 1
+#   curl, long: 400000 old, 600000 new bytes, status 0
+#   curl, short: 400000 old bytes, status 0
+#   wget, long: 400000 old, 600000 new bytes, status 0
+#   wget, short: 400000 old bytes, status 0
+#   aria2c, long: 393216 old, 606784 new bytes, status 0
+#   aria2c, short: 400000 old bytes, status 1
 #
 # Behind a proxy: A restart interrupts downloads of `latest.tar.gz`. Clients resume after the
 # deployment and get an archive that mixes two releases. Give each release its own file name and
@@ -50,7 +50,7 @@ class Handler(BaseHTTPRequestHandler):
             self.send_header("Content-Range", f"bytes {start}-{len(file) - 1}/{len(file)}")
         self.send_header("Content-Length", str(0 if beyond else len(file) - start))
         self.end_headers()
-        if self.path == "/old":  # Here it is cut.
+        if self.path == "/old":  # The download is interrupted here.
             self.wfile.write(file[:400_000])
             self.close_connection = True
         elif not beyond:
@@ -69,8 +69,8 @@ cat > parts.py <<'PARTS'
 from itertools import groupby
 
 with open("file", "rb") as file:
-    parts = [(chr(octet), len(list(some))) for octet, some in groupby(file.read())]
-print(", ".join(f"{size} {'old' if octet == 'o' else 'new'}" for octet, size in parts))
+    parts = [(chr(byte), len(list(some))) for byte, some in groupby(file.read())]
+print(", ".join(f"{size} {'old' if byte == 'o' else 'new'}" for byte, size in parts))
 PARTS
 python3 serve.py 2> errors &
 server=$!
@@ -85,9 +85,9 @@ for tool in curl wget aria2c; do
     rm -f file file.aria2
     "$tool" "http://127.0.0.1:$(< port)/old" > log 2>&1 || true
     "$tool" "http://127.0.0.1:$(< port)/$release" > log 2>&1 && status=0 || status=$?
-    echo "$tool, $release: $(python3 parts.py) octets, status $status"
+    echo "$tool, $release: $(python3 parts.py) bytes, status $status"
   done
 done > seen
 cat seen
-[ "$(grep -c 'long: .* old, .* new octets, status 0' seen)" = 3 ]
-[ "$(grep -c 'short: 400000 old octets, status 0' seen)" = 2 ]
+[ "$(grep -c 'long: .* old, .* new bytes, status 0' seen)" = 3 ]
+[ "$(grep -c 'short: 400000 old bytes, status 0' seen)" = 2 ]

@@ -7,7 +7,7 @@
 # without a response, and nothing is logged.
 #
 #   the client: curl: (52) Empty reply from server
-#   the handler: 2 octets written, error <nil>
+#   the handler: 2 bytes written, error <nil>
 #
 # Behind a proxy: Every report that exceeds the timeout becomes a 502 that blames the connection,
 # while the service counts a success. Proxies retry an unanswered GET on the next server, which
@@ -40,7 +40,7 @@ func main() {
 	http.HandleFunc("/report", func(answer http.ResponseWriter, _ *http.Request) {
 		time.Sleep(2 * time.Second)
 		count, err := io.WriteString(answer, "ok")
-		fmt.Printf("the handler: %d octets written, error %v\n", count, err)
+		fmt.Printf("the handler: %d bytes written, error %v\n", count, err)
 	})
 	os.WriteFile("port", []byte(listener.Addr().String()), 0o600)
 	server := http.Server{WriteTimeout: time.Second}

@@ -7,7 +7,7 @@
 # running requests finish, these connections close without a response.
 #
 #   the running request: HTTP/1.1 200 OK
-#   a new one: connected, and closed without an answer
+#   a new one: connected, and closed without a response
 #
 # Behind a proxy: After "connection refused", any request can be retried elsewhere. This looks
 # instead like a slow server, and then like one that may have processed the request, so a POST
@@ -51,9 +51,9 @@ def ask(path: str) -> socket.socket:
 
 def answer(sock: socket.socket) -> str:
     try:
-        return sock.recv(4096).partition(b"\r\n")[0].decode() or "closed without an answer"
+        return sock.recv(4096).partition(b"\r\n")[0].decode() or "closed without a response"
     except ConnectionResetError:
-        return "closed without an answer"
+        return "closed without a response"
 
 
 for _ in range(100):
@@ -73,6 +73,6 @@ except OSError as error:
 said = answer(running), answer(late)
 print("the running request:", said[0])
 print("a new one: connected, and", said[1])
-sys.exit(said != ("HTTP/1.1 200 OK", "closed without an answer"))
+sys.exit(said != ("HTTP/1.1 200 OK", "closed without a response"))
 ASK
 python3 ask.py "$server" "$port"

@@ -5,8 +5,8 @@
 # it. The status has already been sent, but the final chunk is missing. aiohttp behaves this way.
 # Actual: The traceback is logged, and the response ends normally.
 #
-#   tornado: 200, 50000 octets of 100000, ended in order
-#   sanic: 200, 50000 octets of 100000, ended in order
+#   tornado: 200, 50000 bytes of 100000, ended in order
+#   sanic: 200, 50000 bytes of 100000, ended in order
 #   aiohttp: 200, cut off
 #
 # Behind a proxy: The proxy sees a successful response and counts no failure, and a cache stores the
@@ -87,7 +87,7 @@ connection.request("GET", "/")
 answer = connection.getresponse()
 assert answer.headers["Transfer-Encoding"] == "chunked"
 try:
-    end = f"{len(answer.read())} octets of 100000, ended in order"
+    end = f"{len(answer.read())} bytes of 100000, ended in order"
 except http.client.IncompleteRead:
     end = "cut off"
 print(f"{sys.argv[1]}: {answer.status}, {end}")

@@ -15,7 +15,7 @@
 #   httpx: 200
 #
 # Behind a proxy: Once the proxy redirects everything to https, programs whose URL still starts with
-# http:// are told that their valid token is wrong. Their log shows the https address, and the
+# http:// get an error that their valid token is wrong. Their log shows the https address, and the
 # proxy's log shows a 308 immediately followed by a 401. Fix the URL; the token was also sent in
 # clear text.
 #

@@ -6,8 +6,8 @@
 # Actual: The handler receives the data read so far, stores it and returns 200. It notices the
 # truncation only if it checks `$c->req->is_limit_exceeded`.
 #
-#   16000000 octets sent, status 200: all stored
-#   20000000 octets sent, status 200: some stored
+#   16000000 bytes sent, status 200: all stored
+#   20000000 bytes sent, status 200: some stored
 #
 # Behind a proxy: The proxy sees a successful response, and clients trust it. Have the proxy reject
 # bodies that the application does not accept (`body_max`), or raise MOJO_MAX_MESSAGE_SIZE.
@@ -40,6 +40,6 @@ for size in 16000000 20000000; do
   status=$(curl -s -o stored -w '%{http_code}' --data-binary @upload "http://127.0.0.1:$port/")
   part=$([ "$(cat stored)" = "$size" ] && echo all || echo some)
   seen+="$status $part, "
-  echo "$size octets sent, status $status: $part stored"
+  echo "$size bytes sent, status $status: $part stored"
 done
 [ "$seen" = "200 all, 200 some, " ]

@@ -7,7 +7,7 @@
 # even a steady upload receives a 408, and the handler sees a client disconnect.
 #
 #   requestTimeout: 300 s
-#   with 2 s instead, an octet each 0.1 s: HTTP/1.1 408 Request Timeout
+#   with 2 s instead, a byte every 0.1 s: HTTP/1.1 408 Request Timeout
 #   the handler: ECONNRESET
 #
 # Behind a proxy: A proxy that buffers bodies (nginx, by default) hides the problem because the
@@ -43,7 +43,7 @@ server.listen(0, "127.0.0.1", () => {
   client.once("data", (answer) => {
     clearInterval(upload);
     const [status] = answer.toString().split("\r\n");
-    console.log(`with 2 s instead, an octet each 0.1 s: ${status}`);
+    console.log(`with 2 s instead, a byte every 0.1 s: ${status}`);
     setTimeout(() => {
       console.log(`the handler: ${seen}`);
       process.exit(seconds === 300 && status.includes(" 408 ") ? 0 : 1);

@@ -5,8 +5,8 @@
 # Actual: If the registry returns 503 for an optional package, npm silently skips it and exits with
 # status 0. esbuild, Rollup and sharp ship their platform-specific programs in such packages.
 #
-#   all is well: tool tool-linux
-#   tool-linux is answered 503: tool, status 0
+#   no errors: tool tool-linux
+#   tool-linux returns 503: tool, status 0
 #
 # Behind a proxy: If the proxy in front of the registry briefly has no backend, the resulting image
 # is incomplete. Its build or first start fails with a missing module, and the next attempt
@@ -85,10 +85,10 @@ run() {
 }
 run install tool
 before=$installed
-echo "all is well: $before"
+echo "no errors: $before"
 rm -rf node_modules "$work/.npm"
 touch ../busy
 run ci
-echo "tool-linux is answered 503: $installed, status $status"
+echo "tool-linux returns 503: $installed, status $status"
 [ "$before, $installed, $status" = "tool tool-linux, tool, 0" ]
 if grep tool-linux said; then exit 1; fi

@@ -6,7 +6,7 @@
 # Actual: It records all requests that arrive without a trace. If a request has a `traceparent`, the
 # last digits of that header decide, so the component in front of the application controls sampling.
 #
-#   by themselves:                               100 of 100 recorded
+#   with no proxy:                               100 of 100 recorded
 #   through a proxy that samples one in hundred: 1 of 100 recorded
 #
 # Behind a proxy: Once the proxy starts tracing a small fraction of requests, the services behind it
@@ -37,7 +37,7 @@ alone = recorded([{}] * 100)
 proxied = recorded(
     [{"traceparent": f"00-{n + 1:032x}-{n + 1:016x}-{n == 0:02x}"} for n in range(100)]
 )
-print(f"by themselves:                               {alone} of 100 recorded")
+print(f"with no proxy:                               {alone} of 100 recorded")
 print(f"through a proxy that samples one in hundred: {proxied} of 100 recorded")
 sys.exit((alone, proxied) != (100, 1))
 RECORD

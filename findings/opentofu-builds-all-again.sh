@@ -6,8 +6,8 @@
 # created a second time and the original state is overwritten.
 #
 #   nothing has changed: 0 added, status 0
-#   the state is answered 502: status 1
-#   the state is answered 404: 1 added, status 0
+#   the state returns 502: status 1
+#   the state returns 404: 1 added, status 0
 #
 # Behind a proxy: The proxy's own 404 for an unknown or removed host or path looks the same. A route
 # that is missing for a minute results in a second set of machines, and OpenTofu no longer knows
@@ -84,6 +84,6 @@ apply() {
 apply "nothing has changed"
 for answer in 502 404; do
   echo "$answer" > answer
-  apply "the state is answered $answer"
+  apply "the state returns $answer"
 done
 [ "$seen" = "0 added 0,  1, 1 added 0, " ]

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # PHP 8.5.9 (conda-forge), with sessions in files, as they are by default
 #
-# Expected: With four workers, a slow report delays nobody, not even the visitor who requested it
+# Expected: With four workers, a slow report delays no request, not even from the visitor who requested it
 # and continues in another tab.
 # Actual: session_start() locks the visitor's session until the script ends. All other requests from
 # that visitor wait, and each occupies a worker.
 #
 #   while a report takes 3 s, another page comes
-#   to somebody else: at once
+#   to another visitor: at once
 #   to the same visitor: after the report
 #
 # Behind a proxy: A backend that is fast for everyone else takes a minute to answer one client, or
@@ -35,7 +35,7 @@ report=$!
 until [ -e begun ]; do kill -0 "$report"; sleep 0.1; done
 echo "while a report takes 3 s, another page comes"
 seen=
-for who in "somebody else" "the same visitor"; do
+for who in "another visitor" "the same visitor"; do
   curl -s ${seen:+-b cookies} -o answer "http://127.0.0.1:$port/page.php"
   when=$([ -e ended ] && echo "after the report" || echo "at once")
   seen+="$when, "

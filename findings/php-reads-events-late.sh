@@ -33,7 +33,7 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
         with listener.accept()[0] as sock:
             chunks = b"/chunks" in sock.recv(4096)
             sock.sendall(HEAD + (b"Transfer-Encoding: chunked\r\n" if chunks else b"") + b"\r\n")
-            time.sleep(0.1)  # Until the head has been read by itself.
+            time.sleep(0.1)  # Until the headers have been read separately.
             for _ in range(4):
                 sock.sendall(b"8\r\ndata: 1\n\r\n" if chunks else b"data: 1\n")
                 time.sleep(1)

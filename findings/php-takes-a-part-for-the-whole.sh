@@ -5,9 +5,9 @@
 # Actual: PHP returns the 40 bytes and reports success. The same happens with chunked encoding and
 # after a reset.
 #
-#   Content-Length: 100, then the end: 40 octets, no warning
-#   Content-Length: 100, then a reset: 40 octets, no warning
-#   chunks without the last: 40 octets, no warning
+#   Content-Length: 100, then the end: 40 bytes, no warning
+#   Content-Length: 100, then a reset: 40 bytes, no warning
+#   chunks without the last: 40 bytes, no warning
 #   copy(): true
 #
 # Behind a proxy: When a server dies or times out during a response, the proxy can notify the client
@@ -36,7 +36,7 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
             request = sock.recv(4096)
             sock.sendall(CHUNKS if b"/chunks" in request else LENGTH)
             if b"/reset" in request:
-                time.sleep(0.5)  # Until the octets have been read.
+                time.sleep(0.5)  # Until the bytes have been read.
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 SERVE
 python3 serve.py &
@@ -55,7 +55,7 @@ foreach ([
     "/chunks" => "chunks without the last",
 ] as $path => $what) {
     $got = strlen(file_get_contents($site . $path));
-    echo "$what: $got octets, ", $warnings ?: "no", " warning\n";
+    echo "$what: $got bytes, ", $warnings ?: "no", " warning\n";
     $good = $good && $got === 40 && !$warnings;
 }
 $copied = copy("$site/end", "copy");

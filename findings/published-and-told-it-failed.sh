@@ -4,7 +4,7 @@
 # Expected: If the registry has accepted a release, the command reports it as published or says that
 # the outcome is unknown.
 # Actual: If the first response is a 504, both tools automatically resend the upload. The release
-# exists by then, so they are told that a version cannot be published twice, and they fail.
+# exists by then, so they get an error that a version cannot be published twice, and they fail.
 #
 #   npm publish: asked 2 times, status 1
 #   twine upload: asked 2 times, status 1

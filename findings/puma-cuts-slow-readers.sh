@@ -5,8 +5,8 @@
 # Actual: If Puma cannot write for 10 s, it closes the connection. Nothing is logged, and the
 # timeout is not configurable.
 #
-#   paused for 5 s: 20000000 of 20000000 octets
-#   paused for 15 s: 3904960 of 20000000 octets
+#   paused for 5 s: 20000000 of 20000000 bytes
+#   paused for 15 s: 3904960 of 20000000 bytes
 #
 # Behind a proxy: A proxy that streams bodies reads no faster than its client, so a phone in a
 # tunnel or a paused player receives only part of the file. Let the proxy buffer such responses (in
@@ -42,7 +42,7 @@ with socket.create_connection(("127.0.0.1", port), 60) as sock:
     while more := sock.recv(1_000_000):
         answer += more
 body = answer.partition(b"\r\n\r\n")[2]
-print(f"paused for {pause} s: {len(body)} of 20000000 octets")
+print(f"paused for {pause} s: {len(body)} of 20000000 bytes")
 sys.exit(len(body) < 20_000_000)
 ASK
 

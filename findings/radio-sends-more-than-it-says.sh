@@ -7,7 +7,7 @@
 # 6.3). The audio follows it anyway, and Icecast expects that.
 #
 #   PUT /live HTTP/1.1, Expect: 100-continue, length: none, chunks: no
-#   2085 octets of sound behind it
+#   2085 bytes of sound behind it
 #
 # Behind a proxy: The proxy forwards a PUT without a body and parses the audio as the next request.
 # Icecast waits until it times out, and the studio receives a 502 or 400. Listeners can use the
@@ -77,7 +77,7 @@ fields = seen["fields"]
 length = fields.get("content-length", "none")
 chunks = "yes" if "transfer-encoding" in fields else "no"
 print(f"{seen['line']}, Expect: {fields.get('expect')}, length: {length}, chunks: {chunks}")
-print(f"{len(seen['sound'])} octets of sound behind it")
+print(f"{len(seen['sound'])} bytes of sound behind it")
 sys.exit(not (length == "none" and chunks == "no" and len(seen["sound"]) == 5 * len(FRAME)))
 SEND
 LD_LIBRARY_PATH=$(echo "$work"/usr/lib/*-linux-gnu) timeout 60 python3 send.py

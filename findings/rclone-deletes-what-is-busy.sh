@@ -6,8 +6,8 @@
 # Actual: rclone treats the file as absent and deletes the local copy. It exits with status 0 and
 # prints nothing without `-v`.
 #
-#   all is well: a.txt b.txt
-#   b.txt is answered 503: a.txt, status 0
+#   no errors: a.txt b.txt
+#   b.txt returns 503: a.txt, status 0
 #
 # Behind a proxy: Every 503, 429 or 504 that the proxy returns while backends are busy or restarting
 # removes a file from any mirror that is syncing at that moment. The next run, if there is one, must
@@ -61,9 +61,9 @@ copy() {
 }
 copy
 before=$(cd copy && echo *)
-echo "all is well: $before"
+echo "no errors: $before"
 touch busy
 copy
 after=$(cd copy && echo *)
-echo "b.txt is answered 503: $after, status $status"
+echo "b.txt returns 503: $after, status $status"
 [ "$before, $after, $status" = "a.txt b.txt, a.txt, 0" ]

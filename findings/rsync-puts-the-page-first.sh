@@ -4,7 +4,7 @@
 # Expected: `rsync -a --delete new/ site/` copies files in name order, so `assets/app-2.js` arrives
 # before the `index.html` that needs it, or it deletes old files last.
 # Actual: A directory's files are copied before its subdirectories, and deletions in a directory
-# happen before new files arrive. For a while the new page exists, but neither the new script nor
+# happen before new files arrive. Briefly, the new page exists, but neither the new script nor
 # the old one does.
 #
 #   -a --delete:                       a page without its script for 1.8 s

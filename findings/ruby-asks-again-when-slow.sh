@@ -10,7 +10,7 @@
 #   1 POST, Net::ReadTimeout: 1 arrived
 #
 # Behind a proxy: When a service becomes slower than its callers' timeout (60 s by default), it
-# receives each request again while the first is still running, and never recovers by itself. A
+# receives each request again while the first is still running, and never recovers unaided. A
 # DELETE that was merely slow returns 404. Have callers set `max_retries = 0`, and return 504 before
 # they time out.
 set -euo pipefail

@@ -51,7 +51,7 @@ server=$!
 hub=http://127.0.0.1:$port/news
 until answer=$(curl -sf -X POST "$hub/negotiate?negotiateVersion=1"); do kill -0 "$server"; sleep 0.1; done
 id=$(grep -o '"connectionToken":"[^"]*' <<< "$answer" | cut -d '"' -f 4)
-curl -sf "$hub?id=$id"  # The first begins the connection, and is answered at once.
+curl -sf "$hub?id=$id"  # The first begins the connection, and returns immediately.
 curl -sf --data-binary $'{"protocol":"json","version":1}\x1e' "$hub?id=$id"
 curl -sf -o log "$hub?id=$id"  # The server has agreed.
 

@@ -9,7 +9,7 @@
 #
 #   the first client:             curl: (56) Recv failure: Connection reset by peer
 #   the second:                   curl: (7) Failed to connect to 127.0.0.1 port 80
-#   the service, mended:          active, given 0 sockets
+#   the service, repaired:        active, given 0 sockets
 #   its socket:                   failed
 #
 # Behind a proxy: If the proxy restarts with a typo in its configuration, all clients are refused,
@@ -84,7 +84,7 @@ inside touch /run/mended
 inside systemctl reset-failed own.service
 inside systemctl start own.service
 until given=$(inside cat /run/given 2> /dev/null); do sleep 0.1; done
-echo "the service, mended:          $(inside systemctl is-active own.service), given $given sockets"
+echo "the service, repaired:        $(inside systemctl is-active own.service), given $given sockets"
 socket=$(inside systemctl is-active own.socket || true)
 echo "its socket:                   $socket"
 [[ $second = *"(7)"* && $given = 0 && $socket = failed ]]

@@ -5,8 +5,8 @@
 # its running requests. gunicorn, uvicorn, Hypercorn and granian behave this way.
 # Actual: Both servers exit immediately and abort running requests.
 #
-#   waitress: no answer
-#   daphne: no answer
+#   waitress: no response
+#   daphne: no response
 #
 # Behind a proxy: Each restart causes a 502 for every running request, and it is unknown whether
 # those requests were processed. Drain such a server in the proxy, and stop it once no requests are
@@ -55,9 +55,9 @@ sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
 time.sleep(1)
 os.kill(server, signal.SIGTERM)
 try:
-    print(sock.recv(4096).partition(b"\r\n")[0].decode() or "no answer")
+    print(sock.recv(4096).partition(b"\r\n")[0].decode() or "no response")
 except ConnectionResetError:
-    print("no answer")
+    print("no response")
 ASK
 
 for name in waitress daphne; do
@@ -71,5 +71,5 @@ for name in waitress daphne; do
   wait "$server" || true
   server=
   echo "$name: $answer"
-  [ "$answer" = "no answer" ]
+  [ "$answer" = "no response" ]
 done

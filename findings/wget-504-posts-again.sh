@@ -8,7 +8,7 @@
 #   502: 1 POST
 #   503: 1 POST
 #   504: 20 POSTs
-#   no answer: 20 POSTs
+#   no response: 20 POSTs
 #
 # Behind a proxy: A cron job that uses wget to trigger a report, an import or a payment works until
 # it exceeds the proxy's timeout. From then on it runs 20 times, often concurrently. Pass
@@ -48,6 +48,6 @@ for answer in 502 503 504 none; do
     "http://127.0.0.1:$(cat port)/$answer" 2> log || true  # It waits up to 10 s in between, else.
   count=$(grep -c "$answer" arrived)
   counts+=" $count"
-  echo "${answer/none/no answer}: $count POST$([ "$count" = 1 ] || echo s)"
+  echo "${answer/none/no response}: $count POST$([ "$count" = 1 ] || echo s)"
 done
 [ "$counts" = " 1 1 20 20" ]

@@ -312,7 +312,7 @@ class FakeInstance:
 
     def standing(self) -> InstanceFacts:
         if self.broken:
-            raise ZeroDivisionError("a secret of ours")
+            raise ZeroDivisionError("an internal secret")
         return InstanceFacts(
             name="a",
             pid=self.pid,

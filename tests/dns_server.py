@@ -86,7 +86,7 @@ class DnsServer:
             with sock, sock.makefile("rwb") as stream:
                 size = int.from_bytes(stream.read(2), "big")
                 reply = self._reply(dns.message.from_wire(stream.read(size)), 0)
-                assert reply is not None, "none is silent over TCP"
+                assert reply is not None, "TCP queries always get a reply"
                 data = reply.to_wire(max_size=65535)
                 stream.write(len(data).to_bytes(2, "big") + data)
 

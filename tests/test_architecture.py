@@ -40,10 +40,10 @@ LONG_FILES: dict[str, str] = {
 }
 LONG_FUNCTIONS: dict[str, str] = {}
 MANY_BOOLS: dict[str, str] = {
-    "lb/proxy/backends/http1.py BackendConnection": "beside its Phase, an Enum",
-    "lb/http1/parser.py RequestFields": "facts read off one head, each of them final",
-    "lb/http1/parser.py ResponseFields": "as above",
-    "lb/proxy/clients/http1.py ClientConnection": "beside its Phase, an Enum",
+    "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",
+    "lb/http/message.py RequestFields": "facts read off one head, each of them final",
+    "lb/http/message.py ResponseFields": "as above",
+    "lb/proxy/clients/http1.py ClientConnection": "defined with its Phase enum",
     "lb/proxy/backends/http2.py Http2BackendStream": "both directions, which end apart",
     "lb/proxy/clients/http2.py Http2Connection": "both directions, and the loop",
     "lb/proxy/clients/http2_stream.py Http2Stream": "both directions, which end apart",
@@ -56,7 +56,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/balance/plugin_balancer.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
     "lb/balance/plugin_balancer.py Guarded.pick": "likewise",
     "lb/balance/plugin_balancer.py Guarded._tell": "likewise",
-    "lb/proxy/static/io_threads.py DiskThreads._work": "logged, and told to whoever waits in the loop",
+    "lb/proxy/static/io_threads.py DiskThreads._work": "logged, and passed to the waiting task",
     "lb/proxy/plugins/chain.py Chain.ask": "a hook that fails is counted and stood in for",
     "lb/proxy/plugins/chain.py Chain.respond": "likewise",
     "lb/proxy/plugins/chain.py Chain.finish": "likewise",
@@ -67,11 +67,11 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/proxy/plugins/hooks.py PluginHooks.send_end": "likewise",
     "lb/proxy/plugins/host.py LiveContext._guard": "a plugin's task that fails is logged",
     "lb/proxy/plugins/host.py PluginHost._start": "one that cannot be made is replaced",
-    "lb/control/parser_process.py _answer_and_end": "a fork that fails says why, and ends",
+    "lb/control/parser_process.py _answer_and_end": "a failing fork reports the error and exits",
     "lb/supervisor/fork_server.py _run_and_end": "likewise",
-    "lb/health/probe.py _ask_plugin": "what a plugin's check raises is its answer",
+    "lb/health/probe.py _ask_plugin": "an exception is the check's result",
     "lb/admin/plugin_dry_run.py trial": "a plugin that fails is what was to be found out",
-    "lb/cluster/raft_replica.py Replica._do": "a member that failed half way stops, and says so",
+    "lb/cluster/raft_replica.py Replica._do": "a member that fails midway logs it and stops",
     "lb/cluster/transport/peers.py Peers._keep": "logged; given up, a member would seem to be away",
     "lb/admin/middleware.py answer_errors": "a bug becomes a logged 500, never a dead admin",
 }

@@ -131,7 +131,7 @@ def test_the_readme_is_short_and_says_how_to_start() -> None:
 
 
 def test_nothing_installs_accord_by_name_from_an_index() -> None:
-    """Accord is not published, so a name or a placeholder would install somebody else's package."""
+    """Accord is not published, so a name or a placeholder would install an unrelated package."""
     by_name = re.compile(r"(install|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")
     sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
 

@@ -21,7 +21,7 @@ def test_a_memory_file_is_not_public() -> None:
 
 
 def test_procfs_is_not_public() -> None:
-    """Its modes say that everybody may read this, but the kernel checks who is reading."""
+    """Its modes say that any user may read this, but the kernel checks who is reading."""
     with pytest.raises(PermissionError):
         read_public("/proc/self/maps", 10)
     with pytest.raises(FileNotFoundError):

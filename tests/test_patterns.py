@@ -1,7 +1,7 @@
 """
 Every regular expression in `lb/` and `plugins/` takes time linear in the length of its input.
 
-The patterns are found automatically, so a new one is checked without anybody listing it. Inputs are
+The patterns are found automatically, so a new one is checked without being listed. Inputs are
 generated from the pattern itself: the beginning of a string that it matches, then one part of that
 string repeated, then a character that makes the match fail.
 """

@@ -29,7 +29,7 @@ from lb.http1.parser import read_request_head, read_response_head
 
 TARGET_US = 2.0  # Allowed extra cost for request and response headers together.
 TURNS = 3  # Runs per checkout.
-SUM = "both, as we judge:"
+SUM = "both, validated:"
 ROUNDS = 5
 HEADS = 64  # Distinct header blocks, used in rotation so that none repeats the previous one.
 
@@ -128,7 +128,7 @@ def report(seconds: float) -> Iterable[str]:
     requests = [REQUEST % (n, n) for n in range(HEADS)]
     responses = [RESPONSE % (n % 60) for n in range(HEADS)]
     first = read_request_head(requests[0], None, 8192, 100)
-    yield f"µs a head; {HEADS} heads that differ, median of {ROUNDS} rounds"
+    yield f"µs per header block; {HEADS} distinct blocks, median of {ROUNDS} rounds"
     yield f"{'':24} {'believed':>9} {'judged':>9} {'checks':>9}"
     total = 0.0
     ours = 0.0
@@ -164,7 +164,7 @@ def against(folder: Path, seconds: float) -> str:
         differences.append(both[1] - both[0])
     more = statistics.median(differences)
     verdict = "met" if more <= TARGET_US else "missed"
-    return f"against before: {more:+.2f} µs a request; target {TARGET_US:g}: {verdict}"
+    return f"against before: {more:+.2f} µs per request; target {TARGET_US:g}: {verdict}"
 
 
 def main() -> None:

@@ -255,7 +255,7 @@ def test_request_lookup_lists_unreachable_members(office: Office) -> None:
     """The client got the ID from a response, so some member served the request."""
     for name in "bc":
         office.instance.group.joined(name)
-    office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no answer in time"}}
+    office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
 
     detail = office.get("/v1/requests/1-1").plain["detail"]
     assert detail == "no record of request 1-1 was found; these members could not be reached: c"
@@ -387,7 +387,7 @@ def test_bug_is_logged_and_its_traceback_is_not_returned(
     assert (answer.status, answer.code) == (500, "internal-error")
     assert b"Traceback" not in answer.body
     assert b"secret" not in answer.body
-    assert "a secret of ours" in caplog.text
+    assert "an internal secret" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -560,7 +560,7 @@ def test_dashboard_uses_only_its_own_assets(office: Office) -> None:
     for banned in ("http://", "https://", "<style", " style=", "onclick"):
         assert banned not in text
     for path in ("/app.js", "/app.css", "/favicon.svg"):
-        assert f'"{path[1:]}"' in text, "relative: a proxy may have the admin below a path"
+        assert f'"{path[1:]}"' in text, "URLs are relative, because a proxy may add a path prefix"
         answer = office.get(path)
         assert answer.status == 200
         again = office.get(path, If_None_Match=answer.headers["ETag"])

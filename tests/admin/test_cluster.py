@@ -292,7 +292,7 @@ def test_invalid_request_is_not_forwarded(
     [
         (RefusedError("not-found", "no member d"), 404, "not-found"),
         (RefusedError("conflict", "the only voter"), 409, "conflict"),
-        (RefusedError("name-taken", "heard 1 s ago"), 409, "name-taken"),
+        (RefusedError("name-taken", "last seen 1 s ago"), 409, "name-taken"),
         (NoQuorum("nobody leads"), 503, "no-quorum"),
         (UnknownOutcome("sent"), 504, "unknown-outcome"),
     ],

@@ -160,7 +160,7 @@ def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: Stage) -> N
 
 
 def test_problems_are_listed_first(view: View, fake: Stage) -> None:
-    now = with_group(detail="lb-3: not heard")
+    now = with_group(detail="lb-3: no contact")
     ended = "/etc/lb/a.pem expired at 2026-12-01 00:00 UTC"
     now["certificates"] = [scene.certificate(-3, "a.example") | {"trouble": ended}]
     now["config"] = now["config"] | {"error": "lb.toml:1:1: error: no\n    1 | x"}
@@ -182,14 +182,14 @@ def test_problems_are_listed_first(view: View, fake: Stage) -> None:
             "api: b: 7 of its last 9 requests failed",
             off,
             "1 of 4 workers are down",
-            "lb-3: not heard",
+            "lb-3: no contact",
             "The last reload failed: lb.toml:1:1: error: no",
             f"Certificate {ended}",
         ],
         timeout=PATIENCE_MS,
     )
-    view.tab.get_by_role("link", name="lb-3: not heard").click()
-    view.shows("#group-state", "lb-3: not heard")
+    view.tab.get_by_role("link", name="lb-3: no contact").click()
+    view.shows("#group-state", "lb-3: no contact")
     assert view.errors == []
 
 
@@ -468,8 +468,8 @@ def test_events_are_shown_newest_first_and_resume(view: View, fake: Stage) -> No
 def test_missed_events_are_reported(view: View, fake: Stage) -> None:
     fake.answers["GET", "/v1/events"] = [
         (200, created(8) + event(8)),
-        (410, {"code": "compacted", "detail": "it is gone"}),
-        (410, {"code": "compacted", "detail": "it is gone"}),
+        (410, {"code": "compacted", "detail": "it was compacted"}),
+        (410, {"code": "compacted", "detail": "it was compacted"}),
         (200, created(99) + event(99, kind="of-later")),
         (200, created(100)),
     ]
@@ -484,7 +484,7 @@ def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: Stage)
     said = {"code": "unauthorized", "detail": "a token is needed", "status": 401}
     fake.says("GET /v1/session", said, status=401)
     fake.says("GET /v1/overview", said, status=401)
-    fake.refuses("POST /v1/session", 401, "unauthorized", "that is not a token of ours")
+    fake.refuses("POST /v1/session", 401, "unauthorized", "that token is not valid")
     view.open()
 
     view.shows("#session", "requires a token")
@@ -492,7 +492,7 @@ def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: Stage)
     expect(view.tab.locator("#panels")).to_be_hidden()
     view.tab.get_by_label("Token").fill("wrong")
     view.press("Sign in")
-    view.shows("#session-trouble", "that is not a token of ours")
+    view.shows("#session-trouble", "that token is not valid")
     assert fake.last("POST").plain == {"token": "wrong"}
     assert not [each for each in fake.asked if each.path == "/v1/events"]
 

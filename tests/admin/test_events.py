@@ -220,7 +220,7 @@ def test_reader_ahead_of_the_registry_gets_an_error(office: Office) -> None:
     assert (answer.status, answer.code) == (410, "compacted")
     assert (answer.plain["compact_revision"], answer.plain["current_revision"]) == (2, 2)
     assert office.instance.group.called == [("confirm",)], (
-        "somebody else may be further than we are"
+        "another member may have a newer revision"
     )
 
 
@@ -293,7 +293,7 @@ def test_stream_ends_with_a_reason_when_the_leader_is_lost(
         end = end_of(stream)
 
     assert (end.plain["reason"], end.plain["revision"]) == ("no-leader", 3)
-    assert office.get("/v1/events").code == "no-quorum", "nobody waits for a leader that is gone"
+    assert office.get("/v1/events").code == "no-quorum", "requests do not wait for a lost leader"
     office.instance.group.leader = "b"
     with Stream(office, Last_Event_ID="3") as stream:
         stream.event()
@@ -362,7 +362,7 @@ def test_slow_reader_is_disconnected_and_can_resume(
         while office.run(watchers(office)) == 2:
             written += 1
             body = {"backends": {key: {"weight": written} for key in keys}}
-            assert written < 200, "nobody was cut"
+            assert written < 200, "no stream was closed"
             assert office.ask("PATCH", APP, body).status == 200
             assert quick.ids(1) == [written]
         got = read_all(slow)

@@ -80,7 +80,7 @@ def test_cluster_view_shows_each_member(office: Office) -> None:
     }
     assert members["b"] == said
     assert members["c"] == {"error": "it is slow"}
-    assert "error" in members["d"], "a member that nobody reached is named too"
+    assert "error" in members["d"], "unreachable members are listed too"
 
 
 def test_cluster_view_covers_one_backend_or_all_upstreams(office: Office) -> None:
@@ -227,7 +227,7 @@ def test_every_write_has_an_idempotency_key(office: Office) -> None:
 
 @pytest.mark.parametrize("own", [None, "mine"])
 def test_unknown_outcome_returns_the_key_for_a_retry(office: Office, own: str | None) -> None:
-    error = UnknownOutcome("it was sent, and no answer came")
+    error = UnknownOutcome("the request was sent, but no reply arrived")
     office.instance.store = FailingStore(office.instance.store.registry, error)
     headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
 

@@ -63,7 +63,7 @@ def test_backends_are_searchable_and_failing_ones_come_first(office: Office) -> 
     assert office.get("/v1/overview?view=all").code == "bad-request"
 
 
-def test_a_backend_that_answers_500_has_errors(office: Office) -> None:
+def test_a_backend_that_returns_500_has_errors(office: Office) -> None:
     meters, labels = office.instance.meters, {"upstream": "app", "backend": "127.0.0.1:9001"}
     for code in ("2xx", "5xx", "5xx"):
         meters.view[meters.counter("lb_backend_requests_total", **labels, code=code)] += 1

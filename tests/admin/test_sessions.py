@@ -71,7 +71,9 @@ def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: Office
 
     assert said[-1] == 429
     assert office.get("/v1/status", **bearer("read")).status == 200
-    assert office.get("/v1/status", **bearer("write")).status == 429, "nobody knows it from here"
+    assert office.get("/v1/status", **bearer("write")).status == 429, (
+        "the token is not known from this address"
+    )
     path = "/v1/upstreams/app/backends/192.0.2.1:80"
     assert office.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
 

@@ -260,7 +260,7 @@ class FailingStore:
         raise self._error
 
     def subscribe(self, on_change: object) -> None:
-        raise AssertionError("nobody asks for this here")
+        raise AssertionError("this test must not call this")
 
 
 @pytest.mark.parametrize(

@@ -86,10 +86,10 @@ def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
     due = watched.start
     for told in watched.told:
         if told.revision != due:
-            yield f"{watched.name} was told of {told.revision} where {due} was due"
+            yield f"{watched.name} received revision {told.revision} instead of {due}"
         due = told.revision + 1
     if due != newest + 1:
-        yield f"{watched.name} was told up to {due - 1}; the newest revision is {newest}"
+        yield f"{watched.name} received events up to {due - 1}; the newest revision is {newest}"
 
 
 def _check_keys(told: Iterable[Told], calls: Mapping[str, Call]) -> Iterator[str]:
@@ -138,7 +138,7 @@ def _check_upstream(history: History, told: Sequence[tuple[int, Call]]) -> Itera
         number = bisect_right(revisions, call.revision)
         wrote = call.end is End.OK and call.kind is not Kind.READ and call.done
         if wrote and (not number or revisions[number - 1] != call.revision):
-            yield f"answered, and no watcher was told of it: {call}"
+            yield f"acknowledged, but no watcher received it: {call}"
             number = len(effects) + 1
         value = call.value
         if call.kind is Kind.CAS and call.end is End.OK and not call.done:

@@ -103,7 +103,7 @@ class Crowd:
         for client in self._clients:
             client.join(CALM_SECONDS)
         waiting = [client.name for client in self._clients if client.is_alive()]
-        wrong = [f"{name} has no answer yet" for name in waiting]
+        wrong = [f"{name} has no response yet" for name in waiting]
         newest = self._group.leader().status()["revision"]
         with contextlib.suppress(AssertionError):  # `judge` reports missing events.
             until(lambda: all(each.newest >= newest for each in self._watchers), "all told")

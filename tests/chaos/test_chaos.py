@@ -119,7 +119,7 @@ def test_data_loss_from_ignored_syncs_is_detected(rack: Rack) -> None:
     rack.lie()
     wrong = "\n".join(use_and_cut(rack))
     # The message depends on whether the cluster resumes after, within or before the lost data.
-    told = ("no watcher was told of it", "told in two ways", "the newest revision is")
+    told = ("no watcher received it", "told in two ways", "the newest revision is")
     assert any(words in wrong for words in told), wrong
     assert "not linearizable" in wrong or "went back in time" in wrong, wrong
 
@@ -133,7 +133,7 @@ def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
             until(lambda: crowd.notes.completed >= LIARS_CALLS, "clients at work")
             cut_off(group, proxy)
             more = crowd.notes.completed + LIARS_CALLS
-            until(lambda: crowd.notes.completed >= more, "clients at work beside the cut")
+            until(lambda: crowd.notes.completed >= more, "client progress during the partition")
             proxy.heal()
             wrong = "\n".join(crowd.finish())
     assert "went back in time" in wrong

@@ -102,7 +102,7 @@ def test_lost_write_is_reported(group: Group) -> None:
     group.values[key] = kept
     group.call(Kind.READ, key)
     wrong = "\n".join(group.judged())
-    assert "no watcher was told of it" in wrong
+    assert "no watcher received it" in wrong
     assert "not linearizable" in wrong
 
 
@@ -151,13 +151,13 @@ def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> N
     good, bad = group.watched()
     told = bad.told
     bad.told = told[:5] + told[6:]
-    assert f"was told of {FIRST + 6} where {FIRST + 5} was due" in "\n".join(
+    assert f"received revision {FIRST + 6} instead of {FIRST + 5}" in "\n".join(
         judge(group.history, [good, bad], group.revision)
     )
     bad.told = told[:5] + told[4:]
-    assert "was told of" in "\n".join(judge(group.history, [good, bad], group.revision))
+    assert "received revision" in "\n".join(judge(group.history, [good, bad], group.revision))
     bad.told = told[:-1]
-    assert "was told up to" in "\n".join(judge(group.history, [good, bad], group.revision))
+    assert "received events up to" in "\n".join(judge(group.history, [good, bad], group.revision))
     bad.told = [*told[:-1], Told(told[-1].revision, "c9.9", ("u0/x",))]
     assert "told in two ways" in "\n".join(judge(group.history, [good, bad], group.revision))
 

@@ -237,17 +237,17 @@ def test_the_instance_may_be_named_before_the_command(office: Office) -> None:
 
 
 def test_not_ready_is_exit_status_1(office: Office) -> None:
-    office.instance.why_unready = "first verdicts are not in"
+    office.instance.why_unready = "health checks are pending"
     office.instance.error = "lb.toml:1:1: error: no"
 
     result = run("status", office=office)
 
     assert result.exit_code == 1
-    assert "not ready: first verdicts are not in" in result.stdout
+    assert "not ready: health checks are pending" in result.stdout
     assert "lb.toml:1:1: error: no" in result.stdout
     waited = run("status", "--wait", "ready", "50ms", office=office)
     assert waited.exit_code == 1
-    assert "not ready after 0.05 s: first verdicts are not in" in waited.stderr
+    assert "not ready after 0.05 s: health checks are pending" in waited.stderr
 
 
 def test_waiting_ends_with_readiness(office: Office) -> None:
@@ -282,7 +282,7 @@ def test_reload_reports_when_it_leaves_no_usable_backend(office: Office) -> None
 def test_reload_that_changes_the_token_succeeds() -> None:
     with fake_admin() as fake:
         fake.says("POST /v1/config/reload", {"changed": ["admin.tokens ops: token changed"]})
-        fake.refuses("GET /v1/upstreams", 401, "unauthorized", "the token is none of ours")
+        fake.refuses("GET /v1/upstreams", 401, "unauthorized", "the token is not valid")
         result = run("reload", LB_ADMIN=fake.address)
     assert result.exit_code == 0
     assert result.stderr == "done\n"
@@ -441,12 +441,12 @@ def test_client_input_cannot_inject_terminal_escapes(office: Office) -> None:
 
 
 def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
-    refused = {"upstream": "app", "reason": "would-empty", "detail": "nobody would be left"}
+    refused = {"upstream": "app", "reason": "would-empty", "detail": "no backend would remain"}
 
     print_reload({"changed": ["route.x added"], "refused": [refused]}, dry_run=False)
 
     assert capsys.readouterr().err.splitlines() == [
-        "refused: app keeps its backends: nobody would be left",
+        "refused: app keeps its backends: no backend would remain",
         "done, except for the refused changes",
     ]
 
@@ -524,7 +524,7 @@ def test_config_can_be_shown_and_explained(office: Office) -> None:
     assert run("config", "doc", "listener.timeouts.idel").exit_code != 0
 
 
-def test_diff_compares_the_file_with_what_runs(office: Office) -> None:
+def test_diff_compares_the_file_with_the_active_config(office: Office) -> None:
     path = office.instance.path
     assert run("config", "diff", "-c", str(path), office=office).exit_code == 0
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
@@ -604,7 +604,7 @@ def test_drift_from_the_config_file_is_shown_with_its_author(office: Office) -> 
     )
 
 
-def test_sync_is_asked_for(office: Office) -> None:
+def test_sync_sends_a_request(office: Office) -> None:
     assert run("config", "sync", "--dry-run", office=office).exit_code == 0
 
 

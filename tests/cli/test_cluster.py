@@ -170,12 +170,12 @@ def test_unhealthy_cluster_is_exit_status_1(fake: FakeAdmin, state: str) -> None
 
 
 def test_copied_data_directory_is_exit_status_1(fake: FakeAdmin) -> None:
-    fake.says("GET /v1/cluster", group(detail="a second process that says it is b is refused"))
+    fake.says("GET /v1/cluster", group(detail="a second process that claims to be b is refused"))
 
     result = run(fake, "cluster", "status")
 
     assert result.exit_code == 1
-    assert "a second process that says it is b is refused" in result.stdout
+    assert "a second process that claims to be b is refused" in result.stdout
 
 
 def test_a_status_names_leader_term_and_revision() -> None:
@@ -189,7 +189,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
     [
         (group(), ""),
         (group("alone", quorum=True), ""),
-        (group(detail="c: not heard, and no other"), "c: not heard"),
+        (group(detail="c: no contact, and no other"), "c: no contact"),
         (
             group("forming", revision=0),
             "no cluster yet: routing with the backends in the config file",

@@ -123,13 +123,13 @@ def test_json_prints_one_object_per_line(fake: FakeAdmin) -> None:
 
 
 def test_compacted_revision_is_an_error(fake: FakeAdmin) -> None:
-    gone = {"code": "compacted", "detail": "revision 0 is gone", "oldest": 5, "newest": 5}
+    gone = {"code": "compacted", "detail": "revision 0 was compacted", "oldest": 5, "newest": 5}
     fake.answers["GET", "/v1/events"] = [(410, gone)]
 
     asked = run(fake, "--from", "1")
 
     assert asked.exit_code == 1
-    assert "revision 0 is gone" in asked.stderr
+    assert "revision 0 was compacted" in asked.stderr
 
 
 def test_prematurely_closed_stream_is_not_treated_as_complete(fake: FakeAdmin) -> None:
@@ -145,7 +145,7 @@ def test_prematurely_closed_stream_is_not_treated_as_complete(fake: FakeAdmin) -
 def test_following_resumes_at_the_last_event(
     fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The stream is closed with a reason, cut mid-event, refused for a while, then resumed."""
+    """The stream is closed with a reason, cut mid-event, refused temporarily, then resumed."""
     monkeypatch.setattr(events, "AGAIN_SECONDS", (0.0,))
     fake.answers["GET", "/v1/events"] = [
         (200, created(6)),

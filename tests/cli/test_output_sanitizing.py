@@ -19,7 +19,7 @@ from lb.cli.output import print_table, put, put_text
 from lb.cli.root import lb
 from lb.support.sanitize import as_json, printable
 
-FORGED = "all is well"
+FORGED = "a forged line"
 EVIL = f"x\x1b]0;owned\x07\x1b[2J\x1b[31m\x9b2J\r\n{FORGED}\x85\u2028\u202e\u2066\u061c\U000e0041"
 UNSAFE = re.compile("[^\n -~\u00a1-\U0010ffff]|[\u061c\u2028\u202e\u2066\U000e0041]")
 ACTED_ON = {"state", "health", "role", "kind", "ts", "id", "member", "leader", "because_state"}

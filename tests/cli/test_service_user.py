@@ -16,7 +16,7 @@ import trustme
 from cli.harness import run
 from lb.cli import service_user
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may be somebody else")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
 
 USER = "nobody"
 CONFIG = """\
@@ -73,7 +73,7 @@ def check(folder: Path) -> str:
 def test_suggested_fix_makes_the_key_readable_by_the_service(
     folder: Path, barred: str, known_by: str
 ) -> None:
-    assert check(folder) == "", "nobody knows who is going to read it"
+    assert check(folder) == "", "the service user is unknown"
     if known_by == "unit":
         unit(folder, f"User={USER}")
     else:

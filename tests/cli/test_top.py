@@ -117,7 +117,7 @@ def test_flooding_client_is_found_and_blocked(screen: Screen) -> None:
     screen.press("c")
     screen.clients = scene.ANSWERS["/v1/clients"]["clients"]
     assert any("9800" in line.text for line in screen.lines(120))
-    assert screen.press("b") is None, "nobody is chosen yet"
+    assert screen.press("b") is None, "no row is selected yet"
 
     screen.press("down")
 

@@ -53,7 +53,7 @@ class MemoryJournal:
 
     def _require(self) -> None:
         if self._store.away or self.cut_off:
-            raise StoreAway("nobody is there", perhaps=False)
+            raise StoreAway("the store is unreachable", perhaps=False)
 
     async def append(self, name: str, data: bytes) -> None:
         self._require()

@@ -37,7 +37,7 @@ async def forming(
     folder: Path, answers: dict[str, WhoReply]
 ) -> AsyncIterator[tuple[Group, Formation]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
-    folder.mkdir()  # noqa: ASYNC240  # A test has nobody to hold up.
+    folder.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
     group = Group(folder, "a", lambda: CONFIG, lambda: 1_000.0)
     await group.open()
 

@@ -215,7 +215,7 @@ async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> No
 
 
 async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) -> None:
-    """The saved registry belongs to its previous log and says nothing about the new one."""
+    """The saved registry belongs to its previous log and does not describe the new one."""
     stamp = Changed(BY, 0, 0.0)
     before = {n: Member(n, name, "", voter=True, changed=stamp) for n, name in ((1, "a"), (2, "b"))}
     kept = Registry(id="0" * 32, revision=99, members=before)
@@ -259,7 +259,7 @@ async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
         recovery = asyncio.create_task(GroupOperations(group).recover((), BY))
-        while group.replica is not None:  # noqa: ASYNC110  # Nobody rings at that.
+        while group.replica is not None:  # noqa: ASYNC110  # No event signals this.
             await asyncio.sleep(0)
     assert group.replica is None
     assert (await recovery)["cluster"] == group.registry.id

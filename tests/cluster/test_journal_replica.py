@@ -257,7 +257,7 @@ async def test_unreachable_or_full_store_is_reported_and_recovers(
     store = Store()
     async with boxes(store) as (a, _):
         store.away = True
-        with pytest.raises(NoQuorum, match="nobody is there"):
+        with pytest.raises(NoQuorum, match="the store is unreachable"):
             await a.write("one")
         with pytest.raises(NoQuorum):
             await a.replica.confirm()

@@ -200,7 +200,7 @@ def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
         async with leader_tasks(stage, lambda: {"b": other}) as (made, clock):
             clock.ahead = 4_000.0
             known, stage.registry = stage.registry, replace(stage.registry, members={})
-            assert made.step_back_left() == 3_600.0, "who has just joined knows nobody"
+            assert made.step_back_left() == 3_600.0, "a new member knows no peers"
             stage.registry = known
             assert made.step_back_left() == 3_600.0
             other = Wish(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.

@@ -64,7 +64,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def alone(
     folder: Path, failed_disk: str = "", *, serving: bool = False
 ) -> AsyncIterator[Group]:
-    folder.mkdir(exist_ok=True)  # noqa: ASYNC240  # A test has nobody to hold up.
+    folder.mkdir(exist_ok=True)  # noqa: ASYNC240  # Blocking is harmless in a test.
     group = Group(folder, "a", lambda: None, lambda: 1_000.0)
     try:
         await group.open(failed_disk, serving=serving)
@@ -126,7 +126,7 @@ async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path:
     async with alone(tmp_path / "d") as group:
         with next_version():
             await group.propose(file("10.0.0.1:80"))
-            assert group.registry.level == LEVEL, "the version before could still take over"
+            assert group.registry.level == LEVEL, "the previous version could still take over"
             assert (await group.propose(lock("x"))).refusal is None
             assert group.registry.level == NEXT
 

@@ -84,7 +84,7 @@ BAD = {
         GOOD.replace('"a"', '"a".lower()').replace("(Plugin)", "(Plugin[None])"),
         "p/a.py:6:1: error: the class of plugin A does not set `name` to a string literal\n",
     ),
-    "a name that nobody could write": (
+    "a name that a config cannot refer to": (
         GOOD.replace('"a"', '"a plugin"'),
         'p/a.py:7:5: error: "a plugin" is not a valid plugin name\n',
     ),
@@ -122,9 +122,12 @@ BAD = {
             "| ^", "|     ^"
         ),
     ),
-    "a hook that is none": (method("on_request = 3"), "p/a.py: error: A.on_request is not a func"),
+    "a hook that is not a function": (
+        method("on_request = 3"),
+        "p/a.py: error: A.on_request is not a func",
+    ),
     "a hook that is nothing": (method("on_request = None"), "A.on_request is not a function"),
-    "a Config that is none": (
+    "an invalid Config": (
         method("class Config:\n    limit: int = 3"),
         "p/a.py: error: A.Config is not a dataclass; write @dataclass\n",
     ),
@@ -169,7 +172,7 @@ def test_a_base_class_may_have_no_name(folder: Folder) -> None:
     assert folder.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_a_class_with_a_name_beside_a_plugin(folder: Folder) -> None:
+def test_a_class_with_a_name_next_to_a_plugin(folder: Folder) -> None:
     other = '\nfrom enum import Enum\nclass Colour(Enum):\n    name = "red"\n'
     folder.write(GOOD + other, "p/a.py")
     assert folder.load(USE).config.plugins.use[0].use == "a"
@@ -245,7 +248,7 @@ def with_config(fields: str) -> str:
 
 
 SETTINGS = {
-    "a key that is none": (
+    "an invalid key": (
         "limit: int = 3",
         "limits = 4",
         'lb.toml:3:20: error: unknown key "limits" in plugin a\n    3 | use = { use = "a", limits'

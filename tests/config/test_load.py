@@ -185,7 +185,7 @@ def test_positions_are_computed_only_when_there_is_an_error(
     load("lb.toml", {})
 
 
-def test_long_lines_are_cut_and_kept_printable(folder: Folder) -> None:
+def test_long_lines_are_truncated_and_kept_printable(folder: Folder) -> None:
     (problem,) = folder.errors(f'x = "{"y" * 5000}\x1b[31m"'.encode())
     text = str(problem)
 

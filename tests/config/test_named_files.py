@@ -52,7 +52,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 @pytest.mark.parametrize("key", NAMED)
 def test_path_to_an_unusable_file_is_reported(folder: Folder, key: str, kind: str) -> None:
     if (key, kind) == ("plugins.dirs", "folder"):
-        pytest.skip("that one may be a folder")
+        pytest.skip("this path may be a directory")
     file = folder.path / "odd"
     KINDS[kind](file)
     text = NAMED[key].replace("{group}", GROUP).replace("{store}", 'store = "etcd://127.0.0.1"\n')

@@ -50,7 +50,7 @@ LINES = {
     "a plugin's secret": f'{{ {OIDC}, client_secret = "{MARK}", zzz = 1 }}',
     "the second of two": f'{{ use = "sticky", secret = ["{"x" * 32}", "{MARK}"], zzz = 1 }}',
     "a hash": f'{{ use = "basic_auth", users = {{ a = "$2b$04${MARK}" }}, zzz = 1 }}',
-    "a hash that is none": f'{{ use = "basic_auth", users = {{ a = "{MARK}" }} }}',
+    "an invalid hash": f'{{ use = "basic_auth", users = {{ a = "{MARK}" }} }}',
     "a secret that is too short": f'{{ use = "sticky", secret = "{MARK[:9]}" }}',
     "a secret of two lines": f'{{ use = "sticky", secret = "{MARK}\\n{MARK}" }}',
     "a number": '{ use = "sticky", secret = 12345678901234567890 }',
@@ -64,7 +64,7 @@ LINES = {
     "no quotes": f'{{ use = "sticky", secret = {MARK} }}',
     "a quote too much": f'{{ use = "sticky", secret = "{MARK}"" }}',
     "a quote too few": f'{{ use = "sticky", secret = "{MARK} }}',
-    "a variable that is none": f'{{ use = "sticky", secret = "a${{{MARK}" }}',
+    "an invalid variable": f'{{ use = "sticky", secret = "a${{{MARK}" }}',
     "a default": f'{{ use = "sticky", secret = "${{NOPE}}${{X:-{MARK}}}" }}',
 }
 

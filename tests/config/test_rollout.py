@@ -89,7 +89,7 @@ def test_local_changes_outside_instance_settings_are_detected(
 
 def test_file_that_matches_the_rollout_has_not_diverged(folder: Folder) -> None:
     folder.write(PLAIN + '[node]\nname = "a"')
-    after = read(folder, PLAIN, instead_of="what it said before").rollout
+    after = read(folder, PLAIN, instead_of="the previous contents").rollout
     assert after is not None
     assert not after.strays
 

@@ -85,7 +85,9 @@ def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
 
     assert most_urgent({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
     assert most_urgent({**dead, "new.example": None}, failures, NOW) == "new.example"
-    assert most_urgent(dead, failures, NOW) == "0.example", "who has failed least"
+    assert most_urgent(dead, failures, NOW) == "0.example", (
+        "the name with the fewest failures is first"
+    )
 
 
 def tries(seconds: float) -> Sequence[float]:
@@ -156,7 +158,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     lock = Lock(Asker("x", 30.0, "k", By(source=holder)), 7, NOW - held_for) if holder else None
 
     async def propose(command: TakeLock) -> Reply:
-        refusal = Refusal(Code.LOCK_HELD, "somebody has it")
+        refusal = Refusal(Code.LOCK_HELD, "the lock has another holder")
         return Reply(Outcome.REFUSED, 9, refusal, locks={command.lock: lock} if lock else {})
 
     async def nobody(*_: object) -> dict[str, object]:
@@ -228,7 +230,7 @@ def test_backoff_never_outlasts_the_certificate(life: int) -> None:
 
     assert any(pair.ends - 120 <= each < pair.ends for each in at)
     assert 3 <= sum(pair.ends + 60 < each <= pair.ends + 3660 for each in at) <= 5
-    assert at[-1] - at[-2] == DAY, "a name that is gone for good leaves room for the others"
+    assert at[-1] - at[-2] == DAY, "a permanently failing name does not starve the others"
 
 
 async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None:

@@ -77,11 +77,11 @@ class Group:
             raise self.error
         self.registry, reply = apply(self.registry, command)
         if self.lose_answers:
-            raise UnknownOutcome("the leader is gone")
+            raise UnknownOutcome("the leader is unreachable")
         return reply
 
     def subscribe(self, on_change: Any) -> None:
-        raise AssertionError("nobody listens here")
+        raise AssertionError("this test expects no subscriber")
 
     def holds(self, upstream: str = "app") -> str:
         backends = self.registry.upstreams[upstream].backends

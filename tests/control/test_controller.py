@@ -111,7 +111,7 @@ async def test_closed_controller_builds_no_worker_snapshot() -> None:
         publisher.touch()
 
     def sources() -> Any:
-        asked.append("for what an edition is made of")
+        asked.append("the config snapshot's sources")
 
     publisher = Publisher(Composer("a", "lb"), sources, keep=print)
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]

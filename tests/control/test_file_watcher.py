@@ -196,7 +196,7 @@ async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
     assert scene.judged == 1
     (token.parent / "another.token").write_text("b" * 32)
     assert await scene.rest() == "same"
-    assert scene.judged == 1, "that folder is not ours"
+    assert scene.judged == 1, "that directory is not watched"
     token.write_text("c" * 32)
     assert await scene.rest() == "changed"
     assert scene.told == ["changed"]
@@ -220,7 +220,7 @@ async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
     path.write_text(path.read_text() + "# Another.\n")
     scene.watcher.follow(before, undone=scene.read().digest.partition(".")[0])
     assert await scene.rest() == "changed"
-    assert scene.told == [], "somebody went back from it"
+    assert scene.told == [], "this version was rolled back"
 
 
 async def test_a_swapped_symlink_is_seen(tmp_path: Path) -> None:

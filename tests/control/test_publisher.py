@@ -96,7 +96,7 @@ async def test_one_exception_does_not_stop_publishing() -> None:
     sources, asked = house.sources, list[str]()
 
     def fails_once() -> Sources:
-        asked.append("for what an edition is made of")
+        asked.append("the config snapshot's sources")
         if len(asked) == 1:
             raise KeyError("a bug")
         return sources

@@ -67,7 +67,7 @@ def test_only_isolated_instance_becomes_unready_after_a_delay(member: Member) ->
     member.up = True
     member.look(200.0)
     assert not why(member)
-    assert member.changes == 2, "workers are told each time"
+    assert member.changes == 2, "workers are notified of each change"
 
 
 def test_all_stay_ready_if_none_reaches_a_backend(
@@ -112,4 +112,4 @@ def test_workers_report_isolation_on_the_ready_path() -> None:
         assert proxy.talk(ask).startswith(b"HTTP/1.1 200")
         proxy.install(replace(proxy._plans, isolated=True))
         assert proxy.talk(ask).startswith(b"HTTP/1.1 503")
-        assert proxy.talk(GET_CLOSE).endswith(b"ok"), "who comes all the same is served"
+        assert proxy.talk(GET_CLOSE).endswith(b"ok"), "requests that still arrive are served"

@@ -218,7 +218,7 @@ async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
         assert house.worker.addresses == ["127.0.0.1:8081"]
 
 
-async def test_a_reload_can_be_undone_whatever_the_file_says(tmp_path: Path) -> None:
+async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         with pytest.raises(RefusedError, match="there is no reload to undo"):
             await house.reloader.reload(BY, undo=True)
@@ -557,7 +557,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small")
-async def test_names_that_left_the_file_make_room_for_new_ones(tmp_path: Path) -> None:
+async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) -> None:
     """Regression: after thousands of previews, old upstreams had to be removed by hand."""
     async with house_of(tmp_path, preview("a0", "a1")) as house:
         for build in range(1, 6):

@@ -31,7 +31,7 @@ async def test_never_resolved_name_delays_startup_temporarily(
     resolver.watch(["known:80", "silent:80", "wrong:80"])
     assert await resolver.first_answers(30)
 
-    assert resolver.unanswered() == "silent", "of a name that is wrong nobody will ever say more"
+    assert resolver.unanswered() == "silent", "an invalid name is not queried again"
     monkeypatch.setattr(resolving, "FIRST_S", 0.0)
     assert resolver.unanswered() == ""
     await resolver.close()

@@ -211,4 +211,6 @@ async def test_invalid_line_in_the_system_file_does_not_break_lookups(
     for _ in range(2):
         with pytest.raises(LookupFailedError):
             await names("srv://_http._tcp.app.test")
-        assert (await names("127.0.0.1")).answers == ("127.0.0.1",), "the system was asked"
+        assert (await names("127.0.0.1")).answers == ("127.0.0.1",), (
+            "the system resolver was queried"
+        )

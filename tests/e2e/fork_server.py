@@ -51,7 +51,7 @@ class Fork(Forked):
             finally:
                 os.close(end)
         status = super().wait()
-        assert status is not None, "it is a child of ours"
+        assert status is not None, "the process is our child"
         return status
 
     def send_signal(self, number: int) -> None:
@@ -152,7 +152,7 @@ def become(words: list[str], folder: str, environ: dict[str, str], to: list[int]
     for fd, number in zip(to, (1, 2), strict=False):
         os.dup2(fd, number)
     keep_descriptors(0, 1, 2)
-    sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115 - those of before were files.
+    sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115 - the originals were files too.
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environ)

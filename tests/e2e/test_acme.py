@@ -202,7 +202,7 @@ def test_certificate_is_renewed_before_it_expires(
         file.unlink()
     until(
         lambda: shown(one, "a.example", web.authority.root()) != first,
-        "another: what was taken away requesting a certificate from anew",
+        "a new certificate replaces the removed one",
     )
 
 
@@ -257,7 +257,7 @@ def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: lis
     for instance in three:
         serves(instance, "d.example", root)
     assert "cannot obtain a certificate" not in three.log(1000), (
-        "nobody was asked who could not answer"
+        "only instances that can respond were challenged"
     )
 
     web.authority.kill()
@@ -362,4 +362,4 @@ def test_non_public_name_gets_a_reusable_self_signed_certificate(
             assert "localhost: using a self-signed certificate" in each.said
             assert f"--cacert {own}" in each.said
             numbers.add(shown_at(port, "localhost", own.read_text())["serialNumber"])
-    assert len(numbers) == 1, "who has told a browser to trust it need not do so again"
+    assert len(numbers) == 1, "the CA is unchanged, so browsers still trust it"

@@ -88,7 +88,7 @@ def test_suspended_backend_is_removed_and_recovers(
         assert len(load.failures) <= failed + 4, "what was on its way"
         assert all(each.startswith("504") for each in load.failures)
         stopped.send(signal.SIGCONT)
-        until(lambda: f"app/{stopped.address} is healthy" in one.log(), "the other verdict")
+        until(lambda: f"app/{stopped.address} is healthy" in one.log(), "the health status changes")
         before = load.answers["a"]
         until(lambda: load.answers["a"] > before, "it is used again")
 
@@ -170,7 +170,9 @@ def test_saturated_backend_has_a_bounded_queue(backends: list[Backend], daemon: 
         assert all(each.headers["Retry-After"] for each in answers)
         full.hold.set()
         assert holding.result(PATIENCE).status == 200
-    assert not is_out_of(one, "full", full.address), "our own limits are not its fault"
+    assert not is_out_of(one, "full", full.address), (
+        "the proxy's limits do not count against the backend"
+    )
 
 
 def is_out_of(one: Daemon, upstream: str, address: str) -> bool:
@@ -237,7 +239,7 @@ def test_backend_that_drops_syns_is_removed_in_bounded_time(
         one = daemon(config, workers=1).start()
         for method in ("GET", "POST", "GET", "POST", "GET", "POST"):
             assert one.ask(method=method).text == "b", "nothing was sent: any method"
-        until(lambda: is_out(one, address), "the controller is told")
+        until(lambda: is_out(one, address), "the controller is notified")
         alone = config.replace(f', "{backends[1].address}"', "")
         one.write(alone)
         assert one.admin("/v1/config/reload", "POST").status == 200

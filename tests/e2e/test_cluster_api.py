@@ -141,7 +141,7 @@ def no_quorum(asked: Instance) -> None:
     assert backup.status == 200
     keys = {each["address"] for each in backup.json()["upstreams"]["app"]["backends"]}
     assert BACKEND in keys
-    assert asked.ask().status == 200, "traffic goes on"
+    assert asked.ask().status == 200, "traffic continues"
 
 
 def test_backup_is_restored_and_events_start_with_the_current_controller(three: Group) -> None:
@@ -185,5 +185,5 @@ def test_members_report_problems_of_other_members(three: Group) -> None:
         shown = [each.admin("/v1/status").json()["elsewhere"] for each in others]
         return all(any(line.startswith(told) for line in each) for each in shown)
 
-    until(known, lambda: f"it is told\n{three.log()}")
+    until(known, lambda: f"the instance is notified\n{three.log()}")
     assert not any(told in each for each in troubled.admin("/v1/status").json()["elsewhere"])

@@ -119,7 +119,7 @@ def test_wiped_machine_rejoins_with_a_new_id(group: MakeGroup, plain: str) -> No
     three["c"].end()
     three["c"].wipe()
     three["c"].launch()
-    until(lambda: "not a voter" in three["c"].admin("/readyz").text, "it says why it is not ready")
+    until(lambda: "not a voter" in three["c"].admin("/readyz").text, "/readyz gives the reason")
     # The leader must first miss the old member for ten election timeouts.
     three["c"].ready()
     assert is_voter(three["c"], "c"), "who restarts the next one now takes no quorum with it"
@@ -135,7 +135,7 @@ def test_duplicate_member_name_is_not_admitted(group: MakeGroup, alone: Alone, p
     other = alone("c")
     other.configure(plain, {}, more=f'join = ["{three["a"].peer_address}"]')
     other.launch()
-    until(lambda: "already used" in other.log(), lambda: f"it is told\n{other.log()}")
+    until(lambda: "already used" in other.log(), lambda: f"the refusal is logged\n{other.log()}")
     assert other.routes() == {"a", "b"}  # While waiting, it serves from its config file.
     assert member_id(three["a"], "c") == before
     assert three["c"].put("127.0.0.1:9", state="disabled").status == 201

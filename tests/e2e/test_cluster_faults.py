@@ -78,7 +78,7 @@ def test_the_leader_is_killed(three: Group) -> None:
     with loads(*followers) as under:
         leader.end()
         began = time.monotonic()
-        until(lambda: writes(followers[0], "10.9.0.2:80"), lambda: f"writes go on\n{three.log()}")
+        until(lambda: writes(followers[0], "10.9.0.2:80"), lambda: f"writes resume\n{three.log()}")
         gap = time.monotonic() - began
         assert three.leader() in followers
     assert [load.failures for load in under] == [[], []]
@@ -92,7 +92,7 @@ def test_only_the_leaders_controller_is_killed(three: Group) -> None:
     leader = three.leader()
     with loads(*three) as under:
         os.kill(leader.controller(), signal.SIGKILL)
-        until(lambda: writes(leader), "writes go on, through it as well")
+        until(lambda: writes(leader), "writes resume, also through this member")
         three.formed()
     assert [load.failures for load in under] == [[], [], []]
 
@@ -107,7 +107,7 @@ def test_leader_is_stopped_gracefully(three: Group) -> None:
     def write() -> None:
         while not over.is_set():
             began = time.monotonic()
-            until(partial(writes, followers[0], weight=len(took) % 1000), "writes go on")
+            until(partial(writes, followers[0], weight=len(took) % 1000), "writes resume")
             took.append(time.monotonic() - began)
 
     writer = threading.Thread(target=write)
@@ -301,13 +301,13 @@ def test_data_directory_restored_from_an_old_copy(three: Group, tmp_path: Path) 
     [other] = {*three} - {leader, victim}
     other.stop()
     until(lambda: leader.standing()["state"] == "no-quorum", "one more is lost")
-    assert said in leader.standing()["detail"], "it says whom to see to"
+    assert said in leader.standing()["detail"], "the detail names the member to repair"
     other.launch()
     until(lambda: writes(leader), "there are enough again")
     victim.stop()
     shutil.rmtree(victim.data_dir / "raft")
     victim.launch()
-    until(lambda: UNUSED in victim.backends(), "it has joined anew")
+    until(lambda: UNUSED in victim.backends(), "the member has rejoined")
 
 
 # --- Suspended processes ---
@@ -321,7 +321,7 @@ def test_suspended_leader_serves_no_stale_reads(three: Group) -> None:
     with loads(*three) as under:
         with stopped(old.controller()):
             began = time.monotonic()
-            until(lambda: writes(others[0], weight=2), "writes go on")
+            until(lambda: writes(others[0], weight=2), "writes resume")
             until(partial(is_past, began + 5.0), "five seconds")
         # Its clock was paused too, so a read that relied on the clock would be stale.
         shown = old.backends(query="?consistent=true")
@@ -339,6 +339,6 @@ def test_short_stalls_under_load_cost_no_election(three: Group) -> None:
             with stopped(pid):
                 began = time.monotonic()
                 until(partial(is_past, began + 0.3), "0.3 s")
-            until(lambda: writes(leader), "writes go on")
+            until(lambda: writes(leader), "writes resume")
     assert [load.failures for load in under] == [[], [], []]
     assert three.leader().status()["term"] == term

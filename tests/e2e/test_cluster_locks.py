@@ -125,7 +125,7 @@ class Shelf:
     def sleep_through(self, writes: int) -> None:
         """Wait until other clients have made the given number of writes."""
         awake = self.writes + writes
-        until(lambda: self.writes >= awake, "the lock went on", PATIENCE)
+        until(lambda: self.writes >= awake, "the lock passes to the next holder", PATIENCE)
 
 
 def add(instance: Instance, shelf: Shelf, lock: str, item: str, *, sleeps: bool = False) -> str:

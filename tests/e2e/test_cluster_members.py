@@ -66,7 +66,7 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
     told = f"{gone.name}: the instance was removed from the cluster but is still running"
     until(
         lambda: any(told in each for each in others[1].admin("/v1/status").json()["elsewhere"]),
-        "whoever asks another hears that it serves on",
+        "other members report that it is still serving",
     )
     # After a restart it stays removed and does not disrupt the cluster.
     term = others[0].status()["term"]

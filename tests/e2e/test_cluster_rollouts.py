@@ -174,7 +174,7 @@ def awaited(asked: Instance) -> list[str]:
 
 def test_member_that_dies_before_voting_is_not_awaited(three: Group, config: str) -> None:
     asked, slow = three.followers()
-    put(slow, GOOD, OTHER)  # A mismatched key pair is retried for a while, which delays the vote.
+    put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
     operator = Offer(asked, config)
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
     slow.end()
@@ -192,7 +192,7 @@ def test_member_that_dies_before_voting_is_not_awaited(three: Group, config: str
 def test_the_leader_dies_while_others_vote(three: Group, config: str) -> None:
     """Its vote is in the log, so it counts. After a restart it applies the outcome."""
     leader, (asked, slow) = three.leader(), three.followers()
-    put(slow, GOOD, OTHER)  # A mismatched key pair is retried for a while, which delays the vote.
+    put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
     operator = Offer(asked, config)
 
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
@@ -250,4 +250,4 @@ def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(
     assert ask(int(newcomer.environ["PORT"])).text.strip() == "new"
     assert os.path.exists(newcomer.data_dir / "rollout.toml")
     act(asked, rollout["id"], "detach")
-    assert newcomer.routes(3) == {"new"}, "a release changes nothing by itself"
+    assert newcomer.routes(3) == {"new"}, "a release alone changes nothing"

@@ -32,11 +32,14 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
         until(lambda: len(a.standing()["members"]) == 2, "both are members")
         until(lambda: a.put(backends[1].address).status == 201, "it is written to")
         for each in pair:
-            until(lambda each=each: each.routes() == {"one", "two"}, "both route by it")  # type: ignore[misc]
+            until(
+                lambda each=each: each.routes() == {"one", "two"},
+                "both instances use the new backends",
+            )  # type: ignore[misc]
 
         server.kill()
         assert b.routes() == {"one", "two"}
-        until(lambda: b.status()["state"] == "no-quorum", "it says so")
+        until(lambda: b.status()["state"] == "no-quorum", "the loss of quorum is reported")
         assert b.put(backends[1].address, weight=3).status == 503
         b.stop()
         b.launch()
@@ -45,7 +48,10 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
 
         server.start()
         until(lambda: b.put(backends[1].address, weight=3).status == 200, "it is written to")
-        until(lambda: a.backends()[backends[1].address]["weight"] == 3, "the other hears of it")
+        until(
+            lambda: a.backends()[backends[1].address]["weight"] == 3,
+            "the other instance sees the change",
+        )
     finally:
         for each in pair:
             each.end()
@@ -81,7 +87,9 @@ def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Pa
             reloaded = each.admin("/v1/config/reload", "POST").json()
             assert reloaded["needs_restart"] == []
         for each in group:
-            until(lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200, "it goes on")  # type: ignore[misc]
+            until(
+                lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200, "writes resume"
+            )  # type: ignore[misc]
         assert a.put("10.9.9.9:80", weight=3).json()["revision"] > before + 1_000_000
         assert [each.workers() for each in group] == workers
         assert a.routes() == {"one"}

@@ -64,7 +64,7 @@ def test_written_anywhere_routed_everywhere(three: Group, farm: dict[str, Backen
     three.everywhere(lambda each: each.routes() == {"a", "b"}, "gone")
 
 
-def test_write_is_acknowledged_once_the_receiving_instance_routes_by_it(
+def test_write_is_acknowledged_once_the_receiving_instance_applies_it(
     three: Group, farm: dict[str, Backend]
 ) -> None:
     follower = three.followers()[0]
@@ -247,4 +247,4 @@ def test_same_edit_in_all_config_files_is_applied_once(
         three[name].configure(config(farm), members)
         assert three[name].admin("/v1/config/reload", "POST", body={}).status == 200
     assert three.leader().status()["revision"] == revision + 1
-    three.everywhere(lambda each: q not in each.backends(), "q is gone")
+    three.everywhere(lambda each: q not in each.backends(), "q is removed")

@@ -152,12 +152,12 @@ def test_run_without_a_file_serves_and_cleans_up(
 
 def test_run_serves_a_directory_without_a_config_file(start: list[Command], tmp_path: Path) -> None:
     (tmp_path / "public").mkdir()
-    (tmp_path / "public/a.txt").write_text("from the folder")
+    (tmp_path / "public/a.txt").write_text("from the directory")
     port, admin = free_ports(2)
     where = ("--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}")
     start.append(Command(tmp_path, "run", *where, "--files", "public"))
 
-    assert until(lambda: ask(port, "/a.txt").text, "the file") == "from the folder"
+    assert until(lambda: ask(port, "/a.txt").text, "the file") == "from the directory"
     assert ask(port, "/b.txt").status == 404
 
 

@@ -67,7 +67,7 @@ def test_backends_follow_dns_and_survive_a_dns_failure(dns: DnsServer, daemon: M
 
         dns.trouble = ""
         dns.records = {("app.test.", "A"): [two]}
-        until(lambda: answers(one) == {two}, "it goes on")
+        until(lambda: answers(one) == {two}, "traffic continues")
         assert "app.test resolves again" in one.log()
     finally:
         for backend in backends:

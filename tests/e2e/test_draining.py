@@ -58,7 +58,7 @@ def test_removed_backend_shows_as_leaving_and_can_be_aborted(
         assert leaving[0]["address"] == backends[0].address
         backends[1].hold.set()
         backends[0].hold.set()
-        until(lambda: not one.admin(path).json()["leaving"], "it is gone")
+        until(lambda: not one.admin(path).json()["leaving"], "the backend is removed")
 
 
 def test_now_aborts_in_flight_requests(backends: list[Backend], shared: Shared) -> None:

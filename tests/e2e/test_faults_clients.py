@@ -249,7 +249,7 @@ def field(lasting: Field) -> Iterator[Field]:
         each.hold.set()
     assert lasting.one.ask().status == 200
     gone = ('lb_connections{listener="web"}', 'lb_connections{listener="tls"}')
-    until(lambda: not sum(map(lasting.metric, gone)), "all are gone")
+    until(lambda: not sum(map(lasting.metric, gone)), "all connections are closed")
     assert lasting.one.workers() == [lasting.worker]
     assert "Traceback" not in lasting.one.log()
     assert "is ejected" not in lasting.one.log()
@@ -294,7 +294,7 @@ def test_silent_clients_time_out(field: Field) -> None:
             ended.update(sock for sock in crowd if sock not in ended and _is_over(sock))
             return len(ended) == SILENT
 
-        until(all_ended, lambda: f"{len(ended)} are gone")
+        until(all_ended, lambda: f"{len(ended)} have ended")
         assert live.sock is kept
         # Each of the two backends may have gained one idle connection.
         until(lambda: field.open() <= before + 2, "their descriptors")
@@ -337,7 +337,7 @@ def test_queue_slot_is_freed_when_the_client_disconnects(field: Field) -> None:
     done = backend.requests
     waiting = 'lb_queue_length{upstream="small"}'
     with knock(field.one.port, hold % b"first") as first:
-        until(backend.holding.is_set, "it is under way")
+        until(backend.holding.is_set, "the request is in flight")
         with knock(field.one.port, hold % b"left") as left:
             until(lambda: field.metric(waiting) == 1, "it waits")
             leave_at_once(left)
@@ -465,7 +465,7 @@ def test_admin_api_times_out_slow_requests(field: Field) -> None:
                     answers[sock] = said
             return len(answers) == CROWD
 
-        until(all_told, "they are told")
+        until(all_told, "all clients are notified")
         assert all(each.startswith(b"HTTP/1.1 408 ") for each in answers.values())
 
 

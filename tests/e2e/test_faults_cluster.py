@@ -118,7 +118,7 @@ def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Group) -> None:
                 began = time.monotonic()
                 assert write(leader, weight=weight) in (200, 201)
                 took.append(time.monotonic() - began)
-            assert statistics.median(took) < SLOW_S, f"nobody waits for the slow one: {took}"
+            assert statistics.median(took) < SLOW_S, f"the slow member delays writes: {took}"
         with slow_disk(*three):
             for each in three:
                 began = time.monotonic()
@@ -180,7 +180,7 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None
             filler.unlink()
         until(lambda: write(three["b"], weight=3) in (200, 201), "there is room again")
     three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 3, "what was written last")
-    assert [each.controller() for each in three] == controllers, "nobody died of it"
+    assert [each.controller() for each in three] == controllers, "no controller crashed"
 
 
 # --- Clocks ---------------------------------------------------------------------------------------
@@ -252,7 +252,7 @@ def test_removing_the_cluster_section_takes_effect_at_restart(three: Group) -> N
         victim.write(whole[:group] + whole[listener:])
         said = victim.admin("/v1/config/reload", "POST")
         assert said.status == 200, said.text
-        assert "cluster" in said.text, "it is told that this waits for a restart"
+        assert "cluster" in said.text, "the response reports that a restart is needed"
         assert write(victim, weight=5) == 200, "a member as before"
     assert victim.stop() == 0
     victim.start()
@@ -293,7 +293,10 @@ def test_mixed_builds_work_unless_their_protocols_are_incompatible(
     assert SPOKEN in text
     handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))
     other.start()
-    until(lambda: "supports peer protocol 2" in other.log(), lambda: f"it is told\n{three.log()}")
+    until(
+        lambda: "supports peer protocol 2" in other.log(),
+        lambda: f"the refusal is logged\n{three.log()}",
+    )
     with in_use(three):
         assert write(three["a"], weight=7) == 200
         assert other.put(UNUSED, state="disabled", weight=8).status == 503

@@ -137,7 +137,7 @@ def without_interface(folder: Path) -> None:
             assert one.admin("/v1/config/reload", "POST").status == 200
             one.write(one.config + second)
             refused = one.admin("/v1/config/reload", "POST")
-            assert refused.status != 200, "nobody has that address now"
+            assert refused.status != 200, "no instance has that address now"
             assert "10.97.0.1" in refused.text
             load.more(20)
         assert load.failures == []
@@ -301,7 +301,7 @@ def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
         assert grown / DOWNLOADS <= BYTES_A_DOWNLOAD_MAX, grown
         for sock in slow:
             sock.close()
-        until(lambda: descriptors(worker) < DOWNLOADS / 2, "they are gone")
+        until(lambda: descriptors(worker) < DOWNLOADS / 2, "the descriptors are closed")
         until(lambda: one.ask().text == "a", "others are served as before")
 
 

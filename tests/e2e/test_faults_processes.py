@@ -58,7 +58,7 @@ def test_killed_worker_is_replaced_quickly(daemon: Make, plain: str) -> None:
             victim = one.workers()[0]
             os.kill(victim, signal.SIGKILL)
             at = time.monotonic()
-            until(lambda: victim not in one.children("worker"), "it is gone")  # noqa: B023
+            until(lambda: victim not in one.children("worker"), "the worker has exited")  # noqa: B023
             until(lambda: len(one.children("worker")) == 2, "another is started")
             assert time.monotonic() - at < SOON
             one.ready()
@@ -116,7 +116,7 @@ def test_signals_during_startup_are_handled(daemon: Make, plain: str) -> None:
 
 @pytest.mark.skipif(
     int(Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text()) < 1024,
-    reason="this machine lets everybody have low ports",
+    reason="this machine allows any user to bind low ports",
 )
 @root_only
 def test_privileged_port_without_permission_is_an_error(daemon: Make, plain: str) -> None:
@@ -201,7 +201,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
         [
             config_of(backends[:1], listener=to_app) + route,
             config_of(backends, 'balance = "least_requests"', to_app),
-            "this is no TOML",
+            "this is not TOML",
             config_of(backends, listener=to_app),
         ]
     )
@@ -347,7 +347,7 @@ def test_full_disk_drops_log_lines_but_no_requests(
         access.rename(small_disk / "access.log.1")
         (small_disk / "access.log.1").unlink()
         one.send(signal.SIGUSR1)  # As a log rotation tool does.
-        until(lambda: access.exists() and access.stat().st_size > 0, "logging goes on")
+        until(lambda: access.exists() and access.stat().st_size > 0, "logging continues")
     assert load.failures == []
     lines = access.read_bytes().splitlines()
     assert lines[0].startswith(b"{")

@@ -103,4 +103,4 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
         instances["a"] = serve("a")
         until(lambda: answer() == "a", "the first has it again")
         os.killpg(instances["a"].pid, signal.SIGKILL)
-        until(lambda: answer() == "b", "the second has it, though nobody said goodbye")
+        until(lambda: answer() == "b", "the second instance takes over without a handover")

@@ -78,7 +78,7 @@ def test_last_backend_is_not_ejected(backends: list[Backend], shared: Shared) ->
     until(lambda: one.ask().status and ejected(one, REFUSING), "the dead one is out")
     last.status = BUSY
     for _ in range(30):
-        assert one.ask().status == 503, "its own answer, passed on"
+        assert one.ask().status == 503, "the backend's response is forwarded"
     assert not ejected(one, last.address)
     assert until(lambda: "it is the last healthy backend" in one.log(), "a word about it")
 

@@ -71,13 +71,13 @@ def test_worker_recovers_from_descriptor_exhaustion(backends: list[Backend], dae
         assert all(served(sock) for sock in inside)
         before = cpu_seconds(worker)
         assert all(served(sock) for sock in inside)
-        until(lambda: one.admin("/readyz").status == 200, "the controller is well")
+        until(lambda: one.admin("/readyz").status == 200, "the controller is ready")
         assert cpu_seconds(worker) - before < 0.5
         for backend in backends:
             backend.hold.set()
         for sock in crowd[:-1]:
             sock.close()
-        assert served(crowd[-1]), "who waited is let in"
+        assert served(crowd[-1]), "the waiting client is accepted"
     until(lambda: one.ask().status == 200, "as before")
     assert "Traceback" not in one.log()
 
@@ -113,7 +113,7 @@ def test_descriptor_limit_drops_below_the_open_count(backends: list[Backend], da
         resource.prlimit(worker, resource.RLIMIT_NOFILE, before)
         for sock in waiting:
             sock.settimeout(PATIENCE)
-            assert sock.recv(4096).startswith(b"HTTP/1.1 200 "), "who waited is let in"
+            assert sock.recv(4096).startswith(b"HTTP/1.1 200 "), "the waiting client is accepted"
     until(lambda: one.ask().status == 200, "as before")
     assert "Traceback" not in one.log()
 

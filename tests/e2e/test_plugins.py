@@ -113,7 +113,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     made.admin("/v1/config/reload", "POST", body={})
     assert made.ask("/shop/coffee").text == "Still a teapot.\n"
     # These backends send no greeting, so the check finds them unhealthy.
-    until(lambda: made.ask("/first").status == 503, "the plugin's check has judged")
+    until(lambda: made.ask("/first").status == 503, "the plugin's health check has run")
     listed = made.admin("/v1/plugins").json()["plugins"]
     assert {each["name"] for each in listed} == {"tea", "shout", "patience", "first", "greeting"}
     assert "Traceback" not in made.log()

@@ -53,7 +53,7 @@ def test_a_restarted_controller_does_not_adopt_a_changed_or_broken_file(
 ) -> None:
     one = daemon(config_of(backends)).start()
     generation = one.admin("/v1/status").json()["config"]["generation"]
-    one.write("this is no TOML")
+    one.write("this is not TOML")
     before = one.controller()
     os.kill(before, signal.SIGKILL)
     until(lambda: one.controller() != before, "another controller")
@@ -128,7 +128,7 @@ def test_crashing_worker_backs_off_and_its_clients_are_served(daemon: Make, plai
     killer = threading.Thread(target=keep_killing)
     killer.start()
     try:
-        until(lambda: "consecutive crash" in one.log(), "the log tells of the crash loop")
+        until(lambda: "consecutive crash" in one.log(), "the crash loop is logged")
         until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
         for _ in range(30):
             assert one.ask(timeout=PATIENCE / 2).status == 200
@@ -225,7 +225,7 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
     got: list[Answer] = []
     client = threading.Thread(target=lambda: got.append(one.ask("/hold")))
     client.start()
-    until(lambda: any(backend.holding.is_set() for backend in backends), "it is under way")
+    until(lambda: any(backend.holding.is_set() for backend in backends), "the request is in flight")
     one.send(signal.SIGTERM)
     until(lambda: one.ask("/-/ready").status == 503, "not ready, yet still accepting")
     assert one.admin("/readyz").status == 503
@@ -245,7 +245,10 @@ def test_a_second_signal_stops_now(
     one = daemon(config_of(backends), node='shutdown_delay = "0s"\ndrain_timeout = "5m"').start()
     with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
         client.sendall(b"GET /hold HTTP/1.1\r\nHost: x\r\n\r\n")
-        until(lambda: any(backend.holding.is_set() for backend in backends), "it is under way")
+        until(
+            lambda: any(backend.holding.is_set() for backend in backends),
+            "the request is in flight",
+        )
         one.send(signal.SIGTERM)
         until(lambda: refuses(one.port), "no more clients are accepted")
         one.send(second)
@@ -278,7 +281,7 @@ def test_immediate_stop_aborts_partial_responses(daemon: Make) -> None:
     assert [json.loads(line)["outcome"] for line in lines] == ["shutdown"]
 
 
-def test_a_stop_by_the_admin(daemon: Make, plain: str) -> None:
+def test_a_stop_via_admin_api(daemon: Make, plain: str) -> None:
     one = daemon(plain, node='shutdown_delay = "0s"').start()
     assert one.admin("/v1/stop", "POST", body={"drain": "1s"}).status == 202
     assert one.wait() == 0
@@ -330,7 +333,7 @@ def test_a_reload_onto_a_port_in_use_changes_nothing(
     assert answers(one, 20) == {"a", "b"}
 
 
-def test_the_admin_on_a_unix_socket(daemon: Make, plain: str, tmp_path: Path) -> None:
+def test_admin_api_on_a_unix_socket(daemon: Make, plain: str, tmp_path: Path) -> None:
     path = tmp_path / "admin.sock"
     one = daemon(plain)
     one.path.write_text(one.path.read_text().replace(f"127.0.0.1:{one.admin_port}", f"unix:{path}"))

@@ -39,7 +39,9 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
         for source in (ROOT / "lb", tmp_path / "then"):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
-            until(lambda: lb(one, "upgrade").status == 0, "clients of the one before have left")
+            until(
+                lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left"
+            )
             one.upgraded()
             load.more(50)
     assert load.failures == []

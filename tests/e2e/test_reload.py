@@ -58,7 +58,7 @@ def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list
         client = threading.Thread(target=lambda: answers.append(get(connection, path)))
         client.start()
         try:
-            until(backend.holding.is_set, "it is under way")
+            until(backend.holding.is_set, "the request is in flight")
             yield answers
         finally:
             backend.hold.set()
@@ -110,7 +110,10 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     assert answer.json()["code"] == "config-invalid"
     assert 'unknown key "wieght" in a route' in answer.json()["text"]
     one.send(signal.SIGHUP)
-    until(lambda: one.log().count("reload failed, config unchanged") == 3, "HUP says so in the log")
+    until(
+        lambda: one.log().count("reload failed, config unchanged") == 3,
+        "the failed reload is logged",
+    )
     said_so = [line for line in one.log().splitlines() if "reload failed, config unchanged" in line]
     assert all('unknown key "backend" in an upstream' in line for line in said_so)
     config = one.admin("/v1/status").json()["config"]
@@ -185,12 +188,12 @@ def test_watched_file_is_reloaded_automatically(daemon: Make, backends: list[Bac
     one = daemon(config_of(backends[:1]), node="watch = true").start()
     one.write(config_of(backends))
     until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the change is live")
-    one.write("this is no TOML")
+    one.write("this is not TOML")
 
     def on_disk() -> str:
         return str(one.admin("/v1/status").json()["config"]["on_disk"])
 
-    until(lambda: on_disk().startswith("invalid"), "the status tells of the bad file")
+    until(lambda: on_disk().startswith("invalid"), "the status reports the invalid file")
     assert {one.ask().text for _ in range(20)} == {"a", "b"}
     fresh = one.path.with_suffix(".new")
     one.write(config_of(backends[1:]))
@@ -227,7 +230,7 @@ def test_a_watched_file_goes_live_once_its_port_is_free(
         port = taken.getsockname()[1]
         one.write(kept_on + listener(port, "more"))
         until(lambda: one.admin("/v1/status").json()["config"]["error"], "the port is in use")
-    until(lambda: not refuses(port), "nobody touches the file, and it goes live")
+    until(lambda: not refuses(port), "the unchanged file is applied on a retry")
     assert ask(port).status == 200
 
 
@@ -304,7 +307,7 @@ def test_the_queue_of_a_removed_listener_is_accepted_to_its_end(
             sock.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         one.write(kept_on)
         one.send(signal.SIGHUP)
-        until(lambda: generation(one) == 2, "the config is in force, the workers stand still")
+        until(lambda: generation(one) == 2, "the config is applied while the workers are stopped")
         for pid in workers:
             os.kill(pid, signal.SIGCONT)
         answers = [read_to_end(sock) for sock in waiting]
@@ -336,7 +339,7 @@ def test_clients_of_a_closing_listener_are_served_or_refused(
         with loaded(other, fresh=True) as load:
             one.write(kept_on)
             assert lb(one, "reload").status == 0
-            until(lambda: load.failures, "nobody gets in any more")
+            until(lambda: load.failures, "new connections are refused")
         assert set(load.failures) == {"ConnectionRefusedError(111, 'Connection refused')"}
 
 
@@ -404,7 +407,7 @@ def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
             in lb(one, "upstream", "show", "app").err
         )
     assert [(answer.status, answer.text) for answer in answers] == [(200, "a")]
-    until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "it is gone")
+    until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "the backend is removed")
 
 
 def test_balancer_position_and_idle_connections_survive_a_reload(

@@ -51,14 +51,14 @@ LINES = [  # Each line has at least one secret, and one has a plugin with two.
 ]
 # Mistakes that a person or a template might make.
 WRONG: dict[str, Callable[[str], str]] = {
-    "a key that is none": lambda line: (
+    "an invalid key": lambda line: (
         line.replace("{ ", "{ zzz = 1, ") if "{ " in line else f"zz{line}"
     ),
     "no quotes": lambda line: line.replace('"', ""),
     "a quote too few": lambda line: line[: line.rindex('"')] + line[line.rindex('"') + 1 :],
     "a number in place of text": lambda line: line.replace('= "', "= 17, = ", 1),
     "a control character": lambda line: line.replace(MARK, f"{MARK}\\u0007"),
-    "a variable that is none": lambda line: line.replace(MARK, f"{MARK}${{{MARK}"),
+    "an invalid variable": lambda line: line.replace(MARK, f"{MARK}${{{MARK}"),
 }
 
 
@@ -129,7 +129,7 @@ def test_a_broken_config_shows_no_secret(daemon: Daemon, how: str) -> None:
         daemon.write(config([*LINES[:number], WRONG[how](line), *LINES[number + 1 :]]))
         answer = daemon.admin("/v1/config/reload", "POST", body={}, fields=bearer())
         refused += answer.status == 422
-        wrong += shown([(f"the answer, line {number}", answer.text)])
+        wrong += shown([(f"the response, line {number}", answer.text)])
     wrong += shown(commands(daemon))
     wrong += shown([("GET /v1/status", daemon.admin("/v1/status", fields=bearer()).text)])
 

@@ -48,7 +48,7 @@ respond = {{ status = 308, location = "https://example.com/new" }}
 
 [route.closed]
 path = "/closed"
-respond = {{ status = 410, body = "gone for good" }}
+respond = {{ status = 410, body = "permanently removed" }}
 
 [route.numbers]
 path = "~^/item/\\\\d+$"
@@ -153,7 +153,7 @@ def test_routes_with_direct_responses(shop: Shop) -> None:
     assert (moved.status, moved.headers["Location"]) == (308, "https://example.com/new")
     assert shop.get("/old/er").status == 200
     gone = shop.get("/closed/for/good")
-    assert (gone.status, gone.text) == (410, "gone for good")
+    assert (gone.status, gone.text) == (410, "permanently removed")
     refused = shop.get("/read-only", "DELETE")
     assert (refused.status, refused.headers["Allow"]) == (405, "GET")
 
@@ -181,7 +181,7 @@ def test_traffic_split_is_sticky(shop: Shop) -> None:
     assert 110 < counts["api"] < 170  # 140, give or take four standard deviations.
 
 
-def test_ready_path_is_answered_by_the_worker(shop: Shop) -> None:
+def test_ready_path_is_served_by_the_worker(shop: Shop) -> None:
     answer = shop.get("/-/ready")
     assert (answer.status, answer.text) == (200, "ready\n")
 
@@ -500,7 +500,7 @@ def test_waiting_until_it_is_ready_and_exit_statuses(daemon: Make, plain: str) -
     assert one.wait() == 0
 
 
-def test_an_unhealthy_backend_gets_nothing_and_the_status_says_why(
+def test_an_unhealthy_backend_gets_nothing_and_the_status_gives_the_reason(
     shared: Shared, backends: list[Backend]
 ) -> None:
     health = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 2 }'

@@ -106,7 +106,7 @@ def test_start_reload_and_stop_are_notified(
     assert before <= int(reloading["MONOTONIC_USEC"]) <= time.monotonic_ns() // 1000
     manager.wait_for("READY", heard)
     heard = len(manager.hear())
-    one.write("this is no TOML")
+    one.write("this is not TOML")
     assert lb(one, "reload", config=False).status == 3
     assert "the last reload failed" in manager.wait_for("READY", heard)["STATUS"]
     one.send(signal.SIGTERM)
@@ -139,7 +139,7 @@ def test_hung_supervisor_sends_no_watchdog_notifications(
     manager.wait_for("WATCHDOG", len(manager.hear()))
     one.send(signal.SIGSTOP)
     heard = len(manager.hear())
-    until(lambda: one.ask().status == 200, "the others go on")
+    until(lambda: one.ask().status == 200, "the other workers keep serving")
     assert not [each for each in manager.hear()[heard:] if "WATCHDOG" in each][1:]
     one.send(signal.SIGCONT)
     manager.wait_for("WATCHDOG", len(manager.hear()))

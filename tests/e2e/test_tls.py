@@ -222,7 +222,7 @@ def test_start_serves_the_usable_certificates(daemon: Make, secure: str, files: 
     status = lb(one, "status").out
     assert "gone.pem: no such file" in status
     assert "more/a.pem expired at 2001-01-01" in status
-    assert lb(one, "reload").status == 3, "what is missing is refused by everybody else"
+    assert lb(one, "reload").status == 3, "other commands reject the missing file"
     one.write(config.replace('{ cert = "gone.pem", key = "gone.key" }, ', ""))
     assert lb(one, "check").status == 0
     reload = lb(one, "reload")
@@ -239,7 +239,7 @@ def test_start_serves_the_usable_certificates(daemon: Make, secure: str, files: 
         (lambda files: files.put_key(CA.issue_cert("a.example")), "does not match certificate"),
     ],
 )
-def test_check_says_what_is_wrong_and_where(
+def test_check_reports_what_is_wrong_and_where(
     daemon: Make, secure: str, files: Files, spoil: Any, words: str
 ) -> None:
     one = daemon(secure)

@@ -73,7 +73,7 @@ def under_way(daemon: Daemon, backends: list[Backend]) -> Iterator[list[Answer]]
     client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * PATIENCE)))
     client.start()
     try:
-        until(lambda: any(each.holding.is_set() for each in backends), "it is under way")
+        until(lambda: any(each.holding.is_set() for each in backends), "the request is in flight")
         yield got
     finally:
         for each in backends:
@@ -237,7 +237,7 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
     one = daemon(config_of(backends), environ=of(package)).start()
     hold.touch()  # Delay the new controller.
     one.send(signal.SIGUSR2)
-    until(lambda: "taking over" in one.log(), "it is under way")
+    until(lambda: "taking over" in one.log(), "the upgrade is in progress")
 
     def serving() -> bool:
         [new] = [pid for pid in supervisors(one) if pid != one.supervisor]
@@ -289,14 +289,16 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three.agree()
 
 
-def test_reloads_and_drains_go_on_through_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
+def test_reloads_and_drains_continue_during_an_upgrade(
+    daemon: Make, backends: list[Backend]
+) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.send(signal.SIGUSR2)
-    until(lambda: "taking over" in one.log(), "it is under way")
+    until(lambda: "taking over" in one.log(), "the request is in flight")
     one.write(config_of(backends))
     one.send(signal.SIGHUP)  # Whichever process owns the config at that moment handles it.
     one.upgraded()
-    until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the file is in force")
+    until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the new config is active")
     assert "Traceback" not in one.log()
 
 
@@ -336,7 +338,7 @@ def changed(one: Daemon, module: str, *, old: str = "", new: str) -> Iterator[li
 
 def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
     one = lasting
-    with changed(one, "control/controller.py", new="this is no Python\n") as before:
+    with changed(one, "control/controller.py", new="this is not Python\n") as before:
         said = lb(one, "upgrade")
         assert said.status == 5
         assert "cannot start the installed version: SyntaxError: invalid syntax" in said.err
@@ -406,7 +408,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     os.kill(first, signal.SIGKILL)
     until(
         lambda: "switch to the new build with `lb upgrade`" in one.log(),
-        "it is said",
+        "it is reported",
     )
     until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
     os.kill(one.controller(), signal.SIGKILL)

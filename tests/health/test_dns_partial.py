@@ -71,7 +71,7 @@ async def test_unanswered_record_type_keeps_its_addresses(server: DnsServer) -> 
             await resolves(resolver, HOST, f"{ip}:80", "[2001:db8::1]:80")
 
 
-async def test_restored_addresses_stay_until_their_type_is_answered(server: DnsServer) -> None:
+async def test_restored_addresses_stay_until_their_type_gets_a_reply(server: DnsServer) -> None:
     async with resolver_of(server) as resolver:
         resolver.restore({"app.test": ["10.0.0.9", "[2001:db8::9]"]})
         server.silent = {A}

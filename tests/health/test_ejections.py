@@ -167,7 +167,7 @@ def test_ejection_survives_a_dns_response_that_omits_the_endpoint(instance: Inst
     answers(TWO, THREE)
     instance.now = instance.outliers.ejections["app"][ill].until
     answers(TWO)
-    assert instance.out == [], "it is gone for good, as far as we know"
+    assert instance.out == [], "the backend counts as permanently removed"
 
 
 @pytest.mark.parametrize("off", [{"errors": 0}, {"ejected_max": "0%"}])

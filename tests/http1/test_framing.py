@@ -64,7 +64,7 @@ def test_fixed_length_body_is_independent_of_splits(
 
 
 @given(st.binary(max_size=300), cuts)
-def test_close_delimited_body_never_completes_by_itself(body: bytes, at: list[int]) -> None:
+def test_close_delimited_body_needs_a_close_to_complete(body: bytes, at: list[int]) -> None:
     assert read(CloseBody(), body, at) == (body, None)
 
 

@@ -145,7 +145,7 @@ def test_body_in_a_head_response_fails_no_request() -> None:
     assert answers.endswith(b"\r\n\r\nok")
 
 
-def test_goaway_lets_in_flight_requests_finish() -> None:
+def test_goaway_lets_active_requests_finish() -> None:
     left = threading.Event()
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -402,7 +402,7 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
             proxy.await_ticks(3)  # The long timeout applies by now.
-        until(lambda: not proxy.running, "the exchange's end")
+        until(lambda: not proxy.running, "the request ends")
 
 
 def test_backend_without_http2_causes_502() -> None:

@@ -252,7 +252,7 @@ def test_end_stream_survives_an_exhausted_window() -> None:
         while len(client.answers[stream].body) < 65535:
             client.read()
         ends.set()
-        until(lambda: not proxy.running, "the end of the exchange")
+        until(lambda: not proxy.running, "the request ends")
         client.h2.increment_flow_control_window(1)
         client.h2.increment_flow_control_window(1, stream)
         client.flush()
@@ -314,7 +314,7 @@ def test_stream_closed_in_the_engine_first_is_tolerated() -> None:
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 40_000})
         number = client.send(b"/some")
         connection = only_connection(proxy)
-        (stream,) = until(lambda: tuple(connection.lagging), "an answer that waits")
+        (stream,) = until(lambda: tuple(connection.lagging), "a blocked response")
         until(lambda: stream.exchange is None, "its end")
 
         def close() -> None:

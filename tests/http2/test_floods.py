@@ -156,7 +156,7 @@ def test_immediately_cancelled_request_reaches_no_backend(proxy: Proxy) -> None:
         before = asked()
         client.sock.sendall(rapid_reset(0) + rapid_reset(1) + opened(5))
         client.h2.state_machine.state = type(client.h2.state_machine.state).CLIENT_OPEN
-        until(lambda: asked() == before + 1, "the answer to the third")
+        until(lambda: asked() == before + 1, "the third response")
     assert proxy.reading.refresh().by("lb_http2_resets_total", "reason")["cancel",] >= 2
 
 

@@ -54,4 +54,4 @@ def test_only_streaming_and_model_responses_may_be_idle(
         assert answer.body.endswith(b"two") is whole
         assert begins or (answer.status == 504) is not whole
         failures = between.proxy.call(lambda: len(between.proxy.backends[0].failures))
-        assert failures == (0 if whole else 1), "who is late counts as such"
+        assert failures == (0 if whole else 1), "a late reply counts as a failure"

@@ -89,7 +89,7 @@ def test_reloads_and_upgrades_fail_no_request(tmp_path: Path) -> None:
 
         assert daemon.admin("/v1/upgrade", "POST").status in (200, 202)
         daemon.upgraded()
-        until(lambda: client.connections > 1 or client.failures, "a goodbye of the old worker")
+        until(lambda: client.connections > 1 or client.failures, "a GOAWAY from the old worker")
         client.more(20)
         client.stop()
 

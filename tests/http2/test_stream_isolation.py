@@ -65,7 +65,7 @@ OF_CLIENTS = {
     "a head of 100 KB": head(3, [*GET, (b"x", b"x" * 100_000)]),
     "a thousand fields": head(3, [*GET, *[(b"x", b"1")] * 1000]),
     "line ends": head(3, [*GET, (b"x", b"1\r\nhost: b")]),
-    "no body where one is said": head(3, [*POST, (b"content-length", b"1")]),
+    "a declared body that is missing": head(3, [*POST, (b"content-length", b"1")]),
     "a shorter body": head(3, [*POST, (b"content-length", b"9")], 0) + frame(DATA, END, 3, b"abc"),
     "a longer body": head(3, [*POST, (b"content-length", b"1")], 0) + frame(DATA, 0, 3, b"abc"),
     "more than its window": head(3, POST, 0) + frame(DATA, 0, 3, bytes(16384)) * 4
@@ -77,10 +77,10 @@ OF_CLIENTS = {
     "a window that grows by nothing": head(3, POST, 0) + frame(WINDOW, 0, 3, bytes(4)),
     "a window beyond all bounds": head(3, POST, 0) + frame(WINDOW, 0, 3, grown(2**31 - 1)),
     "a priority on itself": head(3, POST, 0) + frame(PRIORITY, 0, 3, grown(3) + b"\0"),
-    "a priority of four octets": head(3, POST, 0) + frame(PRIORITY, 0, 3, bytes(4)),
+    "a priority of four bytes": head(3, POST, 0) + frame(PRIORITY, 0, 3, bytes(4)),
     "a reset": head(3, POST, 0) + frame(RESET, 0, 3, grown(8)),
     "a reset with an unknown code": head(3, POST, 0) + frame(RESET, 0, 3, grown(99)),
-    "a frame that nobody knows": frame(77, 255, 3, b"abc"),
+    "an unknown frame type": frame(77, 255, 3, b"abc"),
 }  # fmt: skip
 
 
@@ -145,7 +145,7 @@ def ends(sock: socket.socket, streams: set[int]) -> dict[int, int]:
 
 
 OK = (b":status", b"200")
-GOODBYE = "a goodbye that names all"
+GOODBYE = "a GOAWAY that covers all streams"
 # Faults of a backend, on the given stream.
 OF_BACKENDS: dict[str, Callable[[int], bytes]] = {
     "a head of 80 KB": lambda n: head(n, [OK, (b"x", b"x" * 80_000)]),
@@ -153,7 +153,7 @@ OF_BACKENDS: dict[str, Callable[[int], bytes]] = {
     "trailers of 80 KB": lambda n: head(n, [OK], 0) + head(n, [(b"x", b"x" * 80_000)]),
     "a thousand fields": lambda n: head(n, [OK, *[(b"x", b"1")] * 1000]),
     "no status": lambda n: head(n, [(b"x", b"1")]),
-    "a status that is none": lambda n: head(n, [(b":status", b"2x0")]),
+    "an invalid status": lambda n: head(n, [(b":status", b"2x0")]),
     "a 101": lambda n: head(n, [(b":status", b"101")], 0),
     "a 100 at the end": lambda n: head(n, [(b":status", b"100")]),
     "a capital": lambda n: head(n, [OK, (b"X-Y", b"1")]),

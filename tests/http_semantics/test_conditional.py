@@ -70,7 +70,7 @@ def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
 
     assert judge_placed(AFTER.encode(), AFTER) == 200
     assert judge_placed(AFTER.encode(), BEFORE) == 304
-    assert judge_placed(CHANGED, AFTER) == 304, "the date that it was told"
+    assert judge_placed(CHANGED, AFTER) == 304, "the date that the client received"
 
 
 def test_response_without_validators_is_never_304() -> None:

@@ -1,4 +1,4 @@
-"""Worker config snapshots (editions): composition, reuse of parts, encoding and loading."""
+"""Worker config snapshots: composition, reuse of parts, encoding and loading."""
 
 from __future__ import annotations
 
@@ -55,24 +55,24 @@ def whole(number: int = 1) -> Edition:
 # Encoding
 
 
-def test_edition_round_trips() -> None:
+def test_snapshot_round_trips() -> None:
     assert unpack(pack(whole())) == whole()
 
 
 @pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
-def test_truncated_edition_is_refused(cut: int) -> None:
+def test_truncated_snapshot_is_refused(cut: int) -> None:
     with pytest.raises(FormatError, match=r"truncated|corrupt"):
         unpack(pack(whole())[:cut])
 
 
-def test_an_edition_of_an_unknown_format_is_refused() -> None:
+def test_a_snapshot_of_an_unknown_format_is_refused() -> None:
     packed = bytearray(pack(whole()))
     packed[5] = 99
     with pytest.raises(FormatError, match="format 99"):
         unpack(bytes(packed))
 
 
-def test_invalid_edition_is_refused() -> None:
+def test_invalid_snapshot_is_refused() -> None:
     with pytest.raises(FormatError, match="not a config snapshot"):
         unpack(b"GET / HTTP/1.1\r\n\r\n")
 
@@ -80,7 +80,7 @@ def test_invalid_edition_is_refused() -> None:
 # Loading in a worker
 
 
-def test_full_edition_loads_all_parts() -> None:
+def test_full_snapshot_loads_all_parts() -> None:
     change = Assembly().load(whole(number=3))
     assert change.number == 3
     assert isinstance(change.plans, WorkerConfig)
@@ -125,7 +125,7 @@ def test_dropped_parts_are_removed() -> None:
     assert "upstream/api/0" not in assembly.digests
 
 
-def test_loading_drops_parts_missing_from_the_edition() -> None:
+def test_loading_drops_parts_missing_from_the_snapshot() -> None:
     assembly = Assembly()
     assembly.put("upstream/old/0", upstream_part("old", 0, "10.0.0.1:80"))
     change = assembly.load(whole())
@@ -147,7 +147,7 @@ def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
     assert change == Assembly().load(whole())
 
 
-def test_commit_of_an_incomplete_edition_is_an_internal_error() -> None:
+def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
     assembly = Assembly()
     assembly.put("verdicts", b"{}")
     with pytest.raises(OurError, match="before it was complete"):

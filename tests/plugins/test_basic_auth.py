@@ -121,10 +121,10 @@ def test_long_password_is_truncated_to_the_bcrypt_limit() -> None:
 
 
 def test_missing_credentials_return_a_challenge() -> None:
-    outcome = call(made(realm='the "back" door'))
+    outcome = call(made(realm='the "back" room'))
 
     assert outcome.got.status == 401
-    expected = 'Basic realm="the \\"back\\" door", charset="UTF-8"'
+    expected = 'Basic realm="the \\"back\\" room", charset="UTF-8"'
     assert outcome.got.headers.get("WWW-Authenticate") == expected
     assert outcome.sent is None
 
@@ -290,7 +290,7 @@ async def test_slow_verification_returns_503_and_a_retry_succeeds(
     async with asyncio.timeout(20):
         while (await call_async(plugin, requests[-1])).got.status != 200:
             pass
-    assert bench.counts["verified"] == 4, "nobody's hash was worked out twice"
+    assert bench.counts["verified"] == 4, "no hash was computed twice"
     plugin.stop()
 
 

@@ -124,7 +124,7 @@ async def test_keys_are_fetched_and_refreshed() -> None:
         issuer.keys = [jwk("RSA", "two")]
         bench.time += 600
         await periodically(bench)
-        assert await asked(plugin, token(kid="one")) == 401, "its key is gone"
+        assert await asked(plugin, token(kid="one")) == 401, "its key was removed"
         assert issuer.asked == 2
 
 

@@ -197,7 +197,7 @@ async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
     assert outcome.sent.body == b"".join(body)
     assert again.sent is not None
     assert not shadow.got
-    assert bench.counts["too_large"] == 2, "the first one made room for the second"
+    assert bench.counts["too_large"] == 2, "the first request freed space for the second"
 
 
 async def test_body_at_the_size_limit_is_copied() -> None:

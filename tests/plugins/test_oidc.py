@@ -151,10 +151,12 @@ async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
         assert page.sent is not None
         assert page.sent.headers.all("x-user") == ["alice@example.com"]
         assert page.sent.headers.all("x-groups") == ["ops,dev"]
-        assert page.sent.headers.all("cookie") == ["theme=dark"], "ours are nobody else's"
+        assert page.sent.headers.all("cookie") == ["theme=dark"], (
+            "the plugin's cookies are not forwarded"
+        )
 
         again = await browser.ask("GET /-/login?code=code-0\nHost: shop.example")
-        assert again.got.status == 400, "without its state it is anybody's"
+        assert again.got.status == 400, "a callback without its state is rejected"
 
 
 async def test_session_is_valid_only_where_the_key_is_shared() -> None:
@@ -238,7 +240,7 @@ async def test_missing_claims_are_fetched_from_userinfo() -> None:
         await other.log_in(provider)
         page = await other.ask(PAGE)
         assert page.sent is not None
-        assert page.sent.headers.get("x-user") is None, "that was about somebody else"
+        assert page.sent.headers.get("x-user") is None, "the claims were about another user"
 
 
 async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
@@ -279,7 +281,7 @@ async def test_login_is_bound_to_the_browser_that_started_it() -> None:
         own = (await victim.ask(back)).got.headers.get("location") or ""
         assert own.startswith(f"{provider.url}/authorize?"), "it may log in as itself"
         assert (await browser.ask(back)).got.status == 302
-        assert (await browser.ask(back)).got.status == 302, "somebody went back in the browser"
+        assert (await browser.ask(back)).got.status == 302, "the user pressed the back button"
 
 
 async def test_concurrent_logins_from_several_tabs_succeed() -> None:
@@ -473,12 +475,12 @@ def test_invalid_config_is_refused(change: dict[str, Any], why: str) -> None:
 
 NESTED = b'{"a":' * 20_000
 DISCOVERY = {
-    "an endpoint that is no text": {"token_endpoint": 5},
+    "an endpoint that is not a string": {"token_endpoint": 5},
     "a page that is a script": {"authorization_endpoint": "javascript:alert(1)//"},
     "a page with fields of its own": {"authorization_endpoint": "https://a.example/\r\nX: y"},
     "ways that are a number": {"token_endpoint_auth_methods_supported": 5},
     "ways that are nested": {"token_endpoint_auth_methods_supported": [[]]},
-    "a userinfo that is no URL": {"userinfo_endpoint": 5},
+    "a userinfo that is not a URL": {"userinfo_endpoint": 5},
     "a userinfo at a file": {"userinfo_endpoint": "file:///etc/passwd"},
     "a logout that is a number": {"end_session_endpoint": 5},
 }
@@ -490,7 +492,7 @@ TOKENS = {
     "a token that is a number": b'{"id_token": 5}',
     "a token that is nested": json.dumps({"id_token": f"a.{encoded(NESTED)}.c"}).encode(),
     "a token of a list": json.dumps({"id_token": f"a.{encoded(b'[]')}.c"}).encode(),
-    "more than anybody needs": b" " * (8 << 20),
+    "an oversized document": b" " * (8 << 20),
 }
 
 

@@ -43,7 +43,7 @@ def test_purge_invalidates_responses_in_its_scope(scope: Scope, is_void: bool) -
     purges.add([scope])
 
     assert purges.void(before, *ANSWER) is is_void
-    assert not purges.void(purges.number, *ANSWER), "it was asked for later"
+    assert not purges.void(purges.number, *ANSWER), "the request began after the purge"
 
 
 @pytest.mark.parametrize("path", ["/catalogue%2F17", "/catalogue\\17", "/catalogue;v=1/17"])
@@ -64,7 +64,7 @@ def test_only_new_purges_in_a_snapshot_apply() -> None:
     assert not purges.void(began, ["a"], "", "/", "")
     number = purges.number
     purges.adopt([row(7, "a"), row(9, "b")])
-    assert purges.number == number, "nothing is looked at again"
+    assert purges.number == number, "no entry is checked again"
 
 
 def test_purges_from_another_cluster_may_have_lower_revisions() -> None:

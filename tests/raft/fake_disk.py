@@ -282,7 +282,7 @@ class FakeDisk:
 
     @property
     def used(self) -> int:
-        """Bytes that files take up."""
+        """Bytes used by files."""
         return sum(len(c.written) for folder in self.folders.values() for c in folder.seen.values())
 
     # --- Shared helpers -----------------------------------------------------------------------

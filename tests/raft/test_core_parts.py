@@ -337,7 +337,7 @@ def test_a_read_waits_until_its_index_is_applied() -> None:
     assert [read.ctx for read in calls.take(5)[1]] == [b"r"]
 
 
-def test_an_answer_to_an_older_round_confirms_no_newer_read() -> None:
+def test_a_reply_to_an_older_round_confirms_no_newer_read() -> None:
     reads = Reads(calls_max=3)
     voters = {1, 2, 3}
     assert reads.ask(Read(1, b"a"))

@@ -177,7 +177,7 @@ STAY = {  # Fields that a restore leaves unchanged, with reasons.
     "moved": "a backup is put back where the registry is now",
     "answers": "they are to writes of this group",
     "purges": "they are about answers that instances hold now",
-    "locks": "whoever held one is told that it is lost, and takes it anew",
+    "locks": "holders learn that their locks are lost and must acquire them again",
 }
 
 

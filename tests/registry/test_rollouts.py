@@ -148,7 +148,7 @@ def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: Stage, wh
     assert (rollout.stage, rollout.why) == (stage, why)
     assert (rollout.ended is None) == (rollout.is_active or stage is Stage.VOTING)
     kept = stage in (Stage.VOTING, Stage.UNCONFIRMED, Stage.IN_FORCE)
-    assert bool(rollout.config) == kept, "a text that nobody goes by is not kept"
+    assert bool(rollout.config) == kept, "a config that no instance uses is not stored"
 
 
 def test_rollout_activates_and_updates_the_view_in_one_revision() -> None:

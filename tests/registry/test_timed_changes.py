@@ -106,7 +106,7 @@ def test_stacked_overrides_restore_the_original_values() -> None:
     assert (after.state, after.weight) == (State.ACTIVE, 1)
 
 
-def test_a_drain_is_not_cut_short_by_another_weight() -> None:
+def test_a_drain_is_not_aborted_by_another_weight() -> None:
     registry = done(
         with_backends(A, B),
         patch(A, DRAINING, lasts=3_600.0),

@@ -173,7 +173,7 @@ def test_a_suspect_is_proposed_again_and_expires_when_the_share_has_fallen() -> 
 
 
 def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
-    """Renew some leases three times per TTL; return when the others are gone, or None if never."""
+    """Renew some leases three times per TTL; return when the others expire, or None if never."""
     for second in range(1, int(seconds)):
         now = float(second)
         for key in renewing if second % (TTL / 3) == 0 else ():
@@ -235,7 +235,7 @@ def test_repeated_registration_counts_as_renewal() -> None:
     assert list(app(leader.registry).backends) == [A, ONE]
 
 
-def test_a_new_leader_does_not_renew_a_suspect_by_itself() -> None:
+def test_a_new_leader_does_not_renew_a_suspect_automatically() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 0.0)

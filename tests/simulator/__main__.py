@@ -29,7 +29,7 @@ def main(arguments: list[str]) -> int:
     """Run the seeds selected on the command line."""
     parser = argparse.ArgumentParser(prog="simulator", description=__doc__)
     parser.add_argument("--seed", type=int, help="run this one, twice, and show its trace")
-    parser.add_argument("--seconds", type=float, default=60.0, help="how long to go on")
+    parser.add_argument("--seconds", type=float, default=60.0, help="how long to run")
     parser.add_argument("--start", type=int, default=0, help="the first seed of many")
     parser.add_argument("--count", type=int, default=1 << 60, help="how many seeds at most")
     parser.add_argument("--long", action="store_true", help="long runs: more of everything")

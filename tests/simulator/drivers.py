@@ -9,7 +9,7 @@ The invariants, by the names under which they catch mutants:
 
 - `reads are fresh`: after `confirm`, the registry includes every write acknowledged before the
   call.
-- `an answer is true`: an acknowledged write exists at its revision, and a refused write is never
+- `replies are truthful`: an acknowledged write exists at its revision, and a refused write is never
   applied.
 - `once`: a command takes effect once, with or without an idempotency key.
 - `leases last`: a backend that was renewed within its TTL does not expire.
@@ -232,7 +232,7 @@ class Group:
         async with asyncio.timeout(CALM_SECONDS):
             while not self._is_settled():
                 await pass_time(0.1)
-            await pass_time(2.0)  # Let in-flight operations finish.
+            await pass_time(2.0)  # Wait for in-flight operations.
         registries = [replica.registry for replica in self._replicas()]
         if len({state_hash(each) for each in registries}) != 1:
             raise ViolationError("one registry", "they differ")
@@ -241,9 +241,9 @@ class Group:
         answers = {key.partition("/")[2]: each for key, each in registries[0].answers.items()}
         for key, revision in self.answered.items():
             if key not in answers or answers[key].revision != revision:
-                raise ViolationError("an answer is true", f"{key} was done at {revision}")
+                raise ViolationError("replies are truthful", f"{key} was done at {revision}")
         if wrong := self.denied & set(answers):
-            raise ViolationError("an answer is true", f"not done, it was said: {wrong}")
+            raise ViolationError("replies are truthful", f"reported as not applied: {wrong}")
         sure, perhaps = self.granted
         if not sure <= registries[0].granted <= sure + perhaps:
             raise ViolationError("once", f"{registries[0].granted} leases of {self.granted}")

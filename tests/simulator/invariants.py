@@ -305,7 +305,7 @@ class Invariants:
         last = shadow.log.last
         if node.status().last == last.index:  # Otherwise entries are waiting behind a snapshot.
             raise ViolationError(
-                "configuration", f"{shadow.number} goes by {node.conf}, its log says {last.conf}"
+                "configuration", f"{shadow.number} uses {node.conf}, but its log has {last.conf}"
             )
 
     def _check_commit(self, shadow: Shadow, commit: int) -> None:
@@ -391,7 +391,7 @@ class Invariants:
         voters = {number for number in members if members[number].voter}
         if members.keys() != conf.members or voters != conf.voters:
             raise ViolationError(
-                "configuration", f"{shadow.number} has {sorted(members)}, {conf} is in force"
+                "configuration", f"{shadow.number} has {sorted(members)}, {conf} is active"
             )
 
     def _check_mark(self, shadow: Shadow, index: int, mark: int) -> None:

@@ -125,7 +125,7 @@ class Leases:
     def check_renewed(self, key: str, called: int) -> None:
         """Check an acknowledged renewal that was requested at time `called`."""
         if self._fell_at.get(key, -1) >= called:
-            raise ViolationError("leases last", f"{key} is told that it is renewed, and it is not")
+            raise ViolationError("leases last", f"{key} was reported as renewed, but was not")
 
     def forget(self, key: str) -> None:
         """Drop the guarantee for a backend that is deregistering."""
@@ -220,7 +220,7 @@ class Tenant:
         self._try()
 
     def _die(self) -> None:
-        """Stay down for a while, then renew or register, often just as the lease expires."""
+        """Stay down temporarily, then renew or register, often just as the lease expires."""
         self._attempt += 1
         self._registered = self._rng.random() < 0.5
         seconds = TTL * 3 * self._rng.random()

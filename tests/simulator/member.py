@@ -188,7 +188,7 @@ class Member:
         self._armed = (point, skip, length)
 
     def pause(self, length: int) -> None:
-        """Stop the process for a while; messages wait."""
+        """Stop the process temporarily; messages wait."""
         if self.node is not None and not self._world.calm:
             self._paused_until = max(self._paused_until, self._agenda.now + length)
             self._agenda.after(length, self._resume, self._boot)

@@ -104,7 +104,7 @@ MUTANTS = (
         (*STAYS, PROMISES, "nothing is forgotten", "liveness"),
     ),
     Mutant(
-        "heartbeats tell of commits that nobody has verified",
+        "heartbeats commit unverified entries",
         f"{LEADING}._send_heartbeats",
         (("min(progress.match, self._ledger.commit)", "self._ledger.commit"),),
         (SAFETY, CORE),
@@ -119,7 +119,7 @@ MUTANTS = (
         first=41,
     ),
     Mutant(
-        "whoever asks gets the vote, however short its log",
+        "any candidate gets the vote, however short its log",
         "lb.raft.log:Log.as_complete_as",
         (("return (term, index) >= (self.last_term, self.last)", "return True"),),
         STAYS,
@@ -176,7 +176,7 @@ MUTANTS = (
         first=70,
     ),
     Mutant(
-        "members of an entry that was cut off stay in force",
+        "the members of a truncated entry stay active",
         "lb.raft.state:Ledger.overwrite_from",
         (("self.members.cut(index)", "pass"),),
         ("configuration", CORE),
@@ -251,7 +251,7 @@ MUTANTS = (
         first=600,  # One member must lead twice and receive a late response.
     ),
     Mutant(
-        "the disk's answers are known by index only",
+        "disk acknowledgements are matched by index only",
         f"{OUTBOX}.cut",
         (("if write.last is not None and write.last[0] >= index:", "if False:"),),
         ("stable is on the disk", *STAYS, PROMISES),
@@ -379,7 +379,7 @@ MUTANTS = (
         first=LOCK_SEEDS[14],
     ),
     Mutant(
-        "an old token renews the lock of who came next",
+        "an old token renews the next holder's lock",
         f"{CLOCKS}.renew_lock",
         ((" or lock.token != token", ""),),
         (LOST,),
@@ -407,14 +407,14 @@ MUTANTS = (
         first=10,
     ),
     Mutant(
-        "who has not voted has agreed",
+        "a missing vote counts as approval",
         f"{ROLLOUTS}:_vote",
         (("if rollout.awaited:", "if False:"),),
         (ALL_OR_NONE,),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
-        "a no is passed over",
+        "a rejection is ignored",
         f"{ROLLOUTS}:_vote",
         (("if command.no:", "if False:"),),
         (ALL_OR_NONE,),
@@ -435,7 +435,7 @@ MUTANTS = (
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
-        "nobody ends a vote whose voter is gone",
+        "a vote never ends if a voter has left",
         "lb.registry.timers:_rollouts",
         (("(registry.voting, registry.in_force)", "(registry.in_force,)"),),
         ("liveness",),

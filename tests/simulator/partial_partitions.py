@@ -5,7 +5,7 @@ A majority is alive and one member can reach it, but other links have failed. Th
 are known to have left clusters without a leader for as long as they lasted:
 
 - `quorum loss`: the leader of five reaches only one member, which reaches all others.
-- `constrained election`: the leader of five is gone, and the only member that reaches the others
+- `constrained election`: the leader of five is down, and the only member that reaches the others
   has an outdated log, because it was isolated earlier.
 - `chained`: of three members, the leader and one follower reach only the third.
 

@@ -46,7 +46,7 @@ PAXOS_MUTANTS = (
         first=LAGGING_SEEDS[0],
     ),
     Mutant(
-        "what was accepted is put after our own tail",
+        "accepted entries are appended after the local tail",
         f"{CAMPAIGN}.ask",
         (("self._ledger.commit + 1", "self._ledger.log.last + 1"),),
         ("no gaps", PROMISES, *STAYS),
@@ -75,7 +75,7 @@ PAXOS_MUTANTS = (
         first=LAGGING_SEEDS[0],
     ),
     Mutant(
-        "what a quorum has accepted is committed without a ballot of our own",
+        "entries accepted by a quorum are committed without a new ballot",
         f"{CAMPAIGN}._learn",
         (
             (

@@ -38,7 +38,7 @@ def _check_effects(calls: dict[tuple[int, int], Call], effects: Sequence[Effect]
         seen[name] = revision
         call = calls.get(name)
         if call is None:
-            yield f"revision {revision} was asked for by nobody: c{name[0]}.{name[1]}"
+            yield f"revision {revision} was never requested: c{name[0]}.{name[1]}"
         elif call.end is End.FAILED or not call.done or call.kind is Kind.READ:
             yield f"revision {revision} was told to be nothing: {call}"
 
@@ -72,7 +72,7 @@ def _check_answer(call: Call, effects: Sequence[Effect], values: _Values) -> Ite
         if effect is None or (effect.client, effect.number) != call.name:
             yield f"not what revision {call.revision} did: {call}; that was {effect}"
         elif call.kind is Kind.APPEND and call.value != effect.value:
-            yield f"told of another list than it made: {call}; that was {effect}"
+            yield f"returned a list other than the one it produced: {call}; that was {effect}"
         elif call.kind is Kind.CAS and values.at(call.key, call.revision - 1) != call.expected:
             yield f"done although it held something else: {call}"
         return

@@ -269,4 +269,4 @@ class Rollouts:
         wanted = active.id if active else 0
         staying = [each for each in self._world.members if not each.gone and not each.leaving]
         behind = [each.number for each in staying if self._lags(each, wanted)]
-        return f"{behind} do not go by what is in force" if behind else ""
+        return f"{behind} do not use the active config" if behind else ""

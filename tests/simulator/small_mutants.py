@@ -129,7 +129,7 @@ def nobody_learns_of_another_history() -> None:
 CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
-            "names of calls begin anew after a restart",
+            "call ids are reused after a restart",
             "lb.raft.pending:Calls.__init__",
             (("rng.randrange(1, FIRST_NUMBER_MAX)", "0"),),
             (),
@@ -152,7 +152,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     ),
     (
         Mutant(
-            "what was applied already is said not to be done",
+            "an applied command is reported as not applied",
             "lb.cluster.pending:PendingProposals.place",
             (("answer.set_result(End.UNKNOWN)", "answer.set_result(End.NOT_DONE)"),),
             (),
@@ -170,7 +170,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     ),
     (
         Mutant(
-            "a store's late batch makes room for the one after it",
+            "a store's late batch frees space for the next one",
             "lb.cluster.replay:Replay.take",
             (("max(before, batch.number)", "batch.number"),),
             (),
@@ -188,7 +188,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     ),
     (
         Mutant(
-            "a renewal is answered by who was replaced, and leads again",
+            "a deposed and re-elected leader acknowledges a renewal",
             "lb.registry.timers:LeaderClocks.still_leads",
             (("term == leading != 0", "leading != 0"),),
             (),

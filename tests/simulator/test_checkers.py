@@ -28,21 +28,21 @@ GOOD = {
         c1 0-10 put r 1 @1
         c2 20-30 read r = 1 @1
     """,
-    "a read beside a write may see either": """
+    "a read concurrent with a write may see either value": """
         c1 0-100 put r 1 @1
         c2 10-20 read r = 0 @0
         c3 30-40 read r = 1 @1
     """,
-    "a write without an answer is seen late": """
+    "an unacknowledged write is seen late": """
         c1 0-* put r 1 ?
         c2 10-20 read r = 0 @0
         c2 500-510 read r = 1 @1
     """,
-    "a write without an answer is never seen": """
+    "an unacknowledged write is never seen": """
         c1 0-* put r 1 ?
         c2 500-510 read r = 0 @0
     """,
-    "what was not done is seen by nobody": """
+    "a rejected write is never seen": """
         c1 0-10 put r 1 !
         c2 20-30 read r = 0 @0
     """,
@@ -56,14 +56,14 @@ GOOD = {
         c2 0-50 append l 2 = (1,2) @2
         c3 60-70 read l = (1,2) @2
     """,
-    "an append without an answer, between two others": """
+    "an unacknowledged append between two others": """
         c1 0-10 append l 1 = (1,) @1
         c2 5-* append l 2 ?
         c3 20-30 append l 3 = (1,2,3) @3
     """,
 }
 BAD = {
-    "a write that was answered is gone": """
+    "an acknowledged write is lost": """
         c1 0-10 put r 1 @1
         c2 20-30 read r = 0 @0
     """,
@@ -72,11 +72,11 @@ BAD = {
         c2 10-20 read r = 1 @1
         c3 30-40 read r = 0 @0
     """,
-    "seen before it was asked for": """
+    "a write is seen before it was sent": """
         c2 0-10 read r = 1 @1
         c1 20-30 put r 1 @1
     """,
-    "nobody wrote it": """
+    "a value that was never written": """
         c1 0-10 put r 1 @1
         c2 20-30 read r = 7 @1
     """,
@@ -95,7 +95,7 @@ BAD = {
         c1 0-10 append l 1 = (1,) @1
         c2 20-30 read l = (1,1) @2
     """,
-    "what was told not to be done is seen": """
+    "a rejected write is seen": """
         c1 0-10 put r 1 !
         c2 20-30 read r = 1 @1
     """,
@@ -105,7 +105,7 @@ BAD = {
         c3 10-20 read l = (2,) @1
         c4 30-40 read l = (1,) @1
     """,
-    "a write without an answer acts, is overwritten, and acts again": """
+    "an unacknowledged write is applied, overwritten, and applied again": """
         c1 0-* put r 1 ?
         c2 10-20 read r = 1 @1
         c3 30-40 put r 2 @2
@@ -199,7 +199,7 @@ def test_revision_check_rejects_invalid_histories(text: str) -> None:
     [
         ([], "a revision that never was"),
         ([Effect(1, 1, "r", 1), Effect(1, 1, "r", 1)], "done twice"),
-        ([Effect(1, 1, "r", 1), Effect(9, 9, "r", 2)], "asked for by nobody"),
+        ([Effect(1, 1, "r", 1), Effect(9, 9, "r", 2)], "never requested"),
         ([Effect(1, 1, "r", 1), Effect(2, 2, "r", 2)], "told to be nothing"),
         ([Effect(1, 1, "l", (1,))], ""),
     ],

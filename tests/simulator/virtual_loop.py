@@ -22,7 +22,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def select(self, timeout: float | None) -> list[Any]:
         """Advance the clock instead of waiting for sockets."""
-        assert timeout is not None, "everybody waits for something that can't come"
+        assert timeout is not None, "deadlock: all tasks wait for events that cannot occur"
         self._now += timeout
         return []
 

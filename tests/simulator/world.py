@@ -265,7 +265,7 @@ class World:
             return f"configuration is {conf}, voters {voters} of {wanted} wanted"
         if any(client.call is not None or client.left for client in self.clients):
             calls = [str(client.call) for client in self.clients if client.call is not None]
-            return f"calls without an answer: {calls}"
+            return f"calls without a reply: {calls}"
         for member in self.members:
             if member.number not in wanted:
                 continue

@@ -215,7 +215,7 @@ class Soak:
 
         wrong = []
         try:
-            until(ended, "what nobody renews is gone", ENDS_SECONDS)
+            until(ended, "leases that are not renewed expire", ENDS_SECONDS)
         except AssertionError as error:
             wrong.append(str(error))
         for party in self.parties:

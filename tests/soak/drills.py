@@ -48,7 +48,7 @@ class Drills:
             "an older log under a newer last good registry": self._older_log,
             "the image of a machine, without its log": self._older_image,
             "an empty disk": self._empty_disk,
-            "taken out, and back as another": self._replaced,
+            "removed and rejoined as a new member": self._replaced,
             "leader killed": self._killed,
         }
 
@@ -75,7 +75,7 @@ class Drills:
     # --- Drills ---------------------------------------------------------------------------------
 
     def _copy(self, victim: Instance) -> Path:
-        """Stop a member, copy its data, and let the cluster continue for a while."""
+        """Stop a member, copy its data, and let the cluster continue without it."""
         image = self._folder / "image"
         shutil.rmtree(image, ignore_errors=True)
         victim.stop()
@@ -140,7 +140,7 @@ class Drills:
                 for each in members
             )
 
-        until(is_back, lambda: f"{victim.name} votes anew\n{self._group.log()}", BACK_SECONDS)
+        until(is_back, lambda: f"{victim.name} votes again\n{self._group.log()}", BACK_SECONDS)
 
 
 def drill(seed: int, seconds: float) -> bool:
@@ -181,7 +181,7 @@ def drill(seed: int, seconds: float) -> bool:
 def main() -> int:
     """Run the drills and print the result. Return 1 if a check failed."""
     parser = argparse.ArgumentParser(
-        prog="python -m soak.drills", description="Back from the past."
+        prog="python -m soak.drills", description="Run disaster recovery drills."
     )
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)

@@ -31,7 +31,7 @@ class Scene:
 
     def settle(self) -> None:
         """Wait for recovery: all processes are running and all backends are in use."""
-        until(self.is_well, lambda: f"all is well\n{self.one.log()}", SETTLES_WITHIN)
+        until(self.is_well, lambda: f"the instance is healthy\n{self.one.log()}", SETTLES_WITHIN)
 
     def is_well(self) -> bool:
         """Return whether the instance has fully recovered."""

@@ -174,7 +174,7 @@ class Tenant(Party):
 
 
 class Holder(Party):
-    """Queues for a lock, holds it for a while, and then releases it or is cut off."""
+    """Queues for a lock, holds it briefly, and then releases it or is cut off."""
 
     def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:
         super().__init__(f"holder {number}", desks, seed)
@@ -204,7 +204,7 @@ class Holder(Party):
             self.over.wait(min(TTL / 3, max(0.0, leaves - time.monotonic())))
             until = self._renewed(path, token, until)
         if time.monotonic() >= until:
-            self.counts["locks given up for want of an answer"] += 1
+            self.counts["locks abandoned after a missing reply"] += 1
         self.held.append(Held(lock, token, began, min(until, time.monotonic())))
         self.ask("DELETE", f"{path}?token={token}")
 

@@ -370,7 +370,7 @@ def fill_up(thread: StorageThread, loop: Loop) -> int:
     raise AssertionError("there is room for all")
 
 
-def test_a_snapshot_makes_room_for_a_write_that_waits_for_it() -> None:
+def test_a_snapshot_frees_space_for_a_write_that_waits_for_it() -> None:
     disk, loop = fake_disk(), Loop()
     marked: list[bool] = []
     with storing(disk, loop) as thread:

@@ -17,7 +17,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     folder = tmp_path / "fresh"
     folder.mkdir()
     (folder / "__init__.py").write_text("raise SystemExit\n")
-    (folder / "broken.py").write_text("this is no Python\n")
+    (folder / "broken.py").write_text("this is not Python\n")
     monkeypatch.syspath_prepend(tmp_path)
     return folder
 

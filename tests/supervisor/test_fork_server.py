@@ -59,7 +59,7 @@ def test_signal_that_killed_a_child_is_reported(fork_server: ForkServer) -> None
         assert child.wait() == -signal.SIGKILL
 
 
-def test_child_is_executed_if_the_fork_server_is_gone(fork_server: ForkServer) -> None:
+def test_child_is_executed_if_the_fork_server_has_exited(fork_server: ForkServer) -> None:
     os.kill(fork_server._pid, signal.SIGKILL)
 
     assert works_and_ends(fork_server)

@@ -64,7 +64,7 @@ def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> 
     stopping.stop(None)
     loop.go_on(10.0)
     assert instance.phase is (Phase.GRACE if who else Phase.DRAINING)
-    assert told[0] > (50.0 if who else 30.0), "systemd is told for how long"
+    assert told[0] > (50.0 if who else 30.0), "systemd is notified of the timeout"
 
     instance.predecessor_until = None  # The predecessor's clients have left.
     loop.go_on(1.0)

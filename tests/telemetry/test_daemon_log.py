@@ -44,10 +44,10 @@ def as_json(path: Path) -> None:
 
 
 def test_text_format(started: Path) -> None:
-    log.warning("listener %s is gone", "web")
+    log.warning("listener %s is closed", "web")
     log.debug("not shown")
     pattern = (
-        r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z warning worker 1\[%d\]: listener web is gone\n"
+        r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z warning worker 1\[%d\]: listener web is closed\n"
     )
     assert re.fullmatch(pattern % os.getpid(), started.read_text())
 

@@ -177,7 +177,7 @@ def test_histogram_and_its_quantiles(memory: int) -> None:
     assert since.seconds == pytest.approx(0.02)
 
 
-def test_quantile_of_random_observations_lies_in_the_right_bucket(memory: int) -> None:
+def test_quantile_of_random_observations_is_in_the_right_bucket(memory: int) -> None:
     rng = random.Random(7)
     meters = Meters(memory)
     base = meters.histogram("lb_backend_connect_seconds", upstream="app")
@@ -452,7 +452,7 @@ def test_garbage_never_crashes_the_reader_nor_the_successor(seed: int) -> None:
 
 def test_empty_or_all_ones_block_reads_as_empty(memory: int) -> None:
     assert Reading([]).total("lb_requests_total") == 0
-    assert Reading([memory]).total("lb_requests_total") == 0, "nobody has attached yet"
+    assert Reading([memory]).total("lb_requests_total") == 0, "no worker has attached yet"
     short = memory_file("short")
     assert Reading([short]).total("lb_requests_total") == 0
     os.close(short)

@@ -79,7 +79,7 @@ def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
         socks = [stack.enter_context(proxy.connect()) for _ in range(size)]
         for number, sock in enumerate(socks):
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-            until(more_than(number), f"{number} who wait")
+            until(more_than(number), f"{number} waiting requests")
         yield socks
 
 

@@ -30,7 +30,7 @@ def ask(proxy: Proxy, method: bytes = b"GET") -> bytes:
         (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n", b"HEAD", 0),
         (b"", b"GET", None),
     ],
-    ids=["short", "long", "chunked", "head", "an error of ours"],
+    ids=["short", "long", "chunked", "head", "a proxy error"],
 )
 def test_combined_format_logs_the_body_size(
     tmp_path: Path, answer: bytes, method: bytes, size: int | None

@@ -27,7 +27,7 @@ def test_blocked_client_gets_403_until_the_block_expires() -> None:
 
         proxy.call(lambda: config.block({HERE: time.time() + 0.5}))
         until(lambda: proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 "), "its end")
-        assert config.blocks.clients is None, "nobody is looked at any more"
+        assert config.blocks.clients is None, "clients are no longer checked"
 
 
 def test_block_matches_the_client_behind_a_trusted_proxy() -> None:

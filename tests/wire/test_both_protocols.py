@@ -218,7 +218,7 @@ def test_client_disconnect_aborts_its_request(ends: Ends) -> None:
         go.set()
 
 
-def test_draining_lets_in_flight_requests_finish(ends: Ends) -> None:
+def test_draining_lets_active_requests_finish(ends: Ends) -> None:
     go = threading.Event()
 
     def handle(asked: Asked) -> None:

@@ -61,7 +61,7 @@ def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:
         after.sendall(GET)
         until(
             lambda: any(f.waiting for each in places.values() for f in each.flights.values()),
-            "the second to wait for the first one's answer",
+            "the second request waits for the first response",
         )
         go.set()
 

@@ -106,7 +106,7 @@ def test_readers_that_make_progress_are_never_aborted(monkeypatch: pytest.Monkey
                 until(lambda p=path: b"; hit;" in ask(proxy, p))  # type: ignore[misc]
             socks = [stall(proxy, stack, f"/{number}") for number in range(7)]
             assert body(ask(proxy, "/new")) == TEXT
-            assert b"; hit;" in ask(proxy, "/popular")  # It was not evicted to make room.
+            assert b"; hit;" in ask(proxy, "/popular")  # It was not evicted.
             assert {body(read_all(sock)) for sock in socks} == {TEXT}
         assert_nothing_is_pinned(proxy)
 

@@ -226,7 +226,7 @@ def test_port_probe_is_not_counted_as_a_refusal(
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     with caplog.at_level(logging.WARNING), serving(PROXIED) as (proxy, _):
-        proxy.call(look)  # Blocks the loop, so the client is gone before accept.
+        proxy.call(look)  # Blocks the loop, so the client has left before accept.
         assert proxy.talk(V1 + CLOSE).startswith(b"HTTP/1.1 200 ")
         for reason in ("proxy_untrusted", "proxy_truncated"):
             assert refused(proxy, reason) == 0

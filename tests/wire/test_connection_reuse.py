@@ -252,7 +252,7 @@ def test_removed_upstream_among_many_clears_its_connection_metric(
         def shown() -> float:
             return proxy.reading.refresh().total("lb_backend_connections", upstream="app")
 
-        until(lambda: shown() == 1, "the kept connection")
+        until(lambda: shown() == 1, "the idle connection")
         listener = replace(proxy.listener, upstream=others[0].name)
         proxy.install(replace(plans, upstreams=others, listeners=(listener,)))
         until(lambda: shown() == 0, "its end")

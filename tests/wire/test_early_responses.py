@@ -235,7 +235,7 @@ def test_client_disconnect_is_detected_while_its_upload_is_paused(
         until(held, "exceed the backend's limit")
         sock.sendall(b"x" * 10_000)
         left = leave(sock, reset)
-        until(lambda: proxy.running == 0, "the exchange over")
+        until(lambda: proxy.running == 0, "the request ends")
         assert time.monotonic() - left < NOTICED_S
         until(lambda: proxy.clients == 0, "the client forgotten")
         assert proxy.busy == 0
@@ -249,7 +249,7 @@ def test_client_reset_is_detected_while_awaiting_the_response(ahead: bytes) -> N
         sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" + ahead)
         until(lambda: proxy.busy == 1, "the request at its backend")
         left = leave(sock, reset=True)
-        until(lambda: proxy.running == 0, "the exchange over")
+        until(lambda: proxy.running == 0, "the request ends")
         assert time.monotonic() - left < NOTICED_S
         until(lambda: proxy.clients == 0, "the client forgotten")
 
@@ -278,7 +278,7 @@ def test_complete_upload_followed_by_a_half_close_is_delivered(secure: bool) -> 
 
         sender = threading.Thread(target=send)
         sender.start()
-        until(lambda: proxy.busy == 1, "it under way")
+        until(lambda: proxy.busy == 1, "the request is in flight")
         proxy.await_ticks(5)
         go.set()
         sender.join(DEADLINE_S)

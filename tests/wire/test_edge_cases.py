@@ -56,7 +56,7 @@ def test_backend_that_closes_or_sends_on_accept_causes_502(
     with Origin(script) as origin, Proxy([origin]) as proxy:
         answers = [proxy.talk(GET_CLOSE) for _ in range(10)]
         assert [answer[:13] for answer in answers] == [b"HTTP/1.1 502 "] * 10
-        until(lambda: proxy.running == 0, "every exchange over")
+        until(lambda: proxy.running == 0, "all requests end")
 
 
 def test_client_and_backend_disconnect_while_connecting() -> None:
@@ -91,7 +91,7 @@ def test_unused_pooled_connection_that_dies_gets_a_free_retry() -> None:
 
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         proxy.lose_client_while_connecting(HALF_POST)
-        until(lambda: proxy.idle == 1, "the connection that nobody waited for")
+        until(lambda: proxy.idle == 1, "the abandoned connection becomes idle")
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200")
     assert len(origin.connections) == 2
 

@@ -117,7 +117,7 @@ def test_body_received_with_the_headers_is_sent_in_the_same_write() -> None:
 def test_proxy_sends_one_100_continue_if_the_backend_does_not() -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
-        assert connection.sock.recv(4) == b"body", "it came without a word of ours"
+        assert connection.sock.recv(4) == b"body", "the body arrived without a 100 Continue"
         connection.send(CONTINUE + response(b"thanks"))
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:

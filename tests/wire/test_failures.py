@@ -233,7 +233,9 @@ def test_backend_disconnects_at_every_byte(reset: bool) -> None:
                 assert answer.startswith(b"HTTP/1.1 200") or not answer
                 assert len(answer.partition(b"\r\n\r\n")[2]) < 10
         until(lambda: proxy.clients == 0, "every client connection forgotten")
-    assert len(origin.requests) == head_size * 2 + 10, "repeated once, until the head was whole"
+    assert len(origin.requests) == head_size * 2 + 10, (
+        "retried once, unless the headers were complete"
+    )
 
 
 @pytest.mark.parametrize("reset", [False, True])
@@ -294,7 +296,7 @@ def test_bad_responses(answered: bytes, why: str) -> None:
     else:
         assert final.startswith(b"502 "), answer
         assert why.encode() in final or b"http_protocol_error" in final
-        assert len(origin.requests) == 1, "what was answered badly is not repeated"
+        assert len(origin.requests) == 1, "an invalid response is not retried"
 
 
 def test_bytes_after_a_response_never_reach_a_client() -> None:

@@ -203,7 +203,7 @@ def test_changed_headers_are_parsed_again() -> None:
     assert [host[1] for host in hosts if host] == [b"one", b"two", b"two", b"one"]
 
 
-def test_pipelined_requests_are_answered_in_order() -> None:
+def test_pipelined_requests_get_responses_in_order() -> None:
     def script(connection: Connection, number: int) -> None:
         while (request := connection.request()) is not None:
             connection.send(response(request.split(b" ")[1]))
@@ -254,7 +254,7 @@ def test_uploads(size: int, chunked: bool) -> None:
 
     head, _, got = origin.requests[0].partition(b"\r\n\r\n")
     if chunked and b"Content-Length" not in head:
-        assert size > REPLAY_BYTES_MAX, "what is small goes on with its length"
+        assert size > REPLAY_BYTES_MAX, "a small body is forwarded with Content-Length"
         assert b"Transfer-Encoding: chunked" in head
         assert b"ext" not in got
         assert b"Trailer" not in got

@@ -111,7 +111,7 @@ class FakeContext:
         try:
             if kind is None:
                 until(lambda: self.proxy.clients == 0, "every client forgotten")
-                until(lambda: self.proxy.running == 0, "every exchange over")
+                until(lambda: self.proxy.running == 0, "all requests end")
                 until(lambda: self.proxy.busy == 0, "every backend connection idle or gone")
         finally:
             self.proxy.__exit__(kind, error, traceback)

@@ -167,7 +167,7 @@ def test_long_poll_gets_the_normal_timeout_once_its_client_closes() -> None:
         proxy.await_ticks(3)
         assert proxy.running
         sock.shutdown(socket.SHUT_WR)
-        until(lambda: not proxy.running, "the exchange's end")
+        until(lambda: not proxy.running, "the request ends")
         over.set()
 
 
@@ -186,5 +186,5 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
             proxy.await_ticks(3)  # The long timeout applies by now.
-        until(lambda: not proxy.running, "the exchange's end")
+        until(lambda: not proxy.running, "the request ends")
         over.set()

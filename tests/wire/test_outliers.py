@@ -104,7 +104,7 @@ def test_ejected_backend_is_used_if_all_others_refuse() -> None:
         eject_first(proxy, moody)
         moody.answer = response(b"well")
         good.close()
-        until(lambda: b"well" in proxy.talk(GET), "the other's answer")
+        until(lambda: b"well" in proxy.talk(GET), "the other backend's response")
         for request in (GET, POST, GET):
             assert b"well" in proxy.talk(request)
         assert is_out(proxy), "its time is not over"
@@ -126,7 +126,7 @@ def test_client_disconnects_do_not_count_against_a_backend() -> None:
             until(lambda n=count: len(slow.requests) + len(other.requests) >= n)  # type: ignore[misc]
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             client.close()
-            until(lambda: proxy.running == 0, "the end of its exchange")
+            until(lambda: proxy.running == 0, "the request ends")
         assert not is_out(proxy)
         assert not proxy.call(lambda: [one for one in proxy.backends if one.failures])
 

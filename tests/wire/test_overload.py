@@ -60,11 +60,11 @@ def test_clients_over_the_limit_wait_and_are_accepted_later(
             sock.sendall(GET_CLOSE)
         for sock in inside:
             sock.sendall(GET)
-            assert read_response(sock), "who is inside is served"
+            assert read_response(sock), "accepted clients are served"
         inside.pop().close()
         for sock in waiting:
             assert read_all(sock).startswith(b"HTTP/1.1 200 "), "one after the other"
-        until(lambda: not held_back(proxy), "the door is open again")
+        until(lambda: not held_back(proxy), "the listener accepts again")
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 ")
 
 
@@ -355,7 +355,7 @@ def test_system_wide_descriptor_exhaustion_pauses_accepting(
         descriptors.try_one = lambda: 0
         for sock in waiting:
             assert read_all(sock).startswith(b"HTTP/1.1 200 ")
-        until(lambda: not held_back(proxy), "the door is open again")
+        until(lambda: not held_back(proxy), "the listener accepts again")
 
 
 def test_recently_used_idle_connection_is_not_closed_to_free_a_descriptor() -> None:

@@ -115,7 +115,7 @@ GUARDS: Final[dict[str, Callable[[str], Awaitable[Outcome]]]] = {
     "forward_auth, who forbids": lambda path: judged(
         lambda uri: not uri.startswith("/admin/"), path
     ),
-    "forward_auth, who lets in": lambda path: judged(lambda uri: uri.startswith("/a/"), path),
+    "forward_auth allowlist": lambda path: judged(lambda uri: uri.startswith("/a/"), path),
     "redirect": with_plugin(plugin("redirect"), match="^/admin/", to="/login"),
     "maintenance": with_plugin(plugin("maintenance"), exempt_paths=["/a"]),
 }

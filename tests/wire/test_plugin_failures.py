@@ -286,7 +286,7 @@ def test_failed_start_is_retried_and_logged_once(
         self.ctx.every(0.05, self.beat)
         self.beats = 0
         if len(SEEN) < 4:
-            raise OSError("the database is away")
+            raise OSError("the database is down")
         self.identity_headers = ("x-user",)
     def beat(self):
         self.beats += 1
@@ -305,11 +305,11 @@ def test_failed_start_is_retried_and_logged_once(
         made = plugin(proxy)
         first, *_, last = type(made).on_request.__globals__["SEEN"]
         assert last is made
-        until(lambda: made.beats > 2, "what it does beside")
+        until(lambda: made.beats > 2, "the periodic task runs")
         assert first.beats < made.beats, "who failed does nothing more"
     said = [text for text in caplog.messages if "cannot be started" in text]
     assert len(said) == 1, said
-    assert "the database is away" in said[0]
+    assert "the database is down" in said[0]
     assert sum("started after a retry" in text for text in caplog.messages) == 1
 
 
@@ -320,7 +320,7 @@ def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(
     monkeypatch.setattr("lb.proxy.plugins.host.START_AGAIN_S", 0.05)
     hooks = """
     def start(self):
-        raise OSError("the database is away")
+        raise OSError("the database is down")
     """
     with (
         Origin(answering(response())) as origin,
@@ -339,7 +339,7 @@ def test_reload_immediately_retries_a_failed_start() -> None:
     def start(self):
         SEEN.append(self)
         if len(SEEN) < 2:
-            raise OSError("the database is away")
+            raise OSError("the database is down")
     """
     with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE)[9:12] == b"500"
@@ -355,6 +355,6 @@ def test_slow_failing_start_is_retried_less_often() -> None:
         waits.append(broken.due - 10)
     assert waits == [1, 2, 4, 8, 16, 32, 60, 60, 60]
     broken.put_off(10.0, 12.0)
-    assert broken.due == 212, "nobody else is served meanwhile"
+    assert broken.due == 212, "other clients are not served meanwhile"
     broken.put_off(10.0, 20.0)
     assert broken.due == NEVER, "a worker that hangs is replaced, with all that it does"

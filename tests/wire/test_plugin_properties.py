@@ -268,13 +268,13 @@ def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: P
                 sock.sendall(piece)
         if play.stays:
             judge(play, sock)
-    until(lambda: told_all_who_were_asked(proxy, number), "each is told of the end, once")
+    until(lambda: told_all_who_were_asked(proxy, number), "each plugin is notified of the end once")
     until(lambda: proxy.running == 0, "nothing is left of it")
 
 
 def told_all_who_were_asked(proxy: Proxy, number: int) -> bool:
     found = seen(proxy, number)
-    assert len(found) == len(set(found)), "nobody is asked or told twice"
+    assert len(found) == len(set(found)), "no hook is called twice"
     return {who for what, who in found if what == "asked"} == {
         who for what, who in found if what == "told"
     }

@@ -392,7 +392,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "plugins": (plugged, ask),
     "backend that closes": (serve(closing), ask),
     "backend that resets": (serve(resetting), ask),
-    "backend that is silent": (
+    "unresponsive backend": (
         serve(silent, upstream=SOON), ask),
     "backend that is not there": (nobody, ask),
     "https backend that is not there": (

@@ -469,7 +469,7 @@ def test_interim_response_without_a_final_one_is_not_retried() -> None:
         answer = proxy.talk(GET_CLOSE)
     assert answer.startswith(b"HTTP/1.1 103 Early\r\n\r\n")
     assert answer.count(b"HTTP/1.1 200") == 0
-    assert len(origin.requests) == 1, "it had begun, so nobody else may be asked"
+    assert len(origin.requests) == 1, "a response had begun, so there is no retry"
 
 
 @pytest.mark.parametrize("upgrade", [b"", b"Connection: Upgrade\r\nUpgrade: websocket\r\n"])
@@ -494,7 +494,7 @@ def test_duty_34_response_before_the_request_prevents_reuse() -> None:
         answers = []
         for _ in range(4):
             answers.append(proxy.talk(GET_CLOSE))
-            until(lambda: proxy.idle == 0, "a connection with octets on it is closed")
+            until(lambda: proxy.idle == 0, "a connection with unread data is closed")
     # A response that crosses the request cannot be told from the real one. The real one that
     # follows must not reach any client.
     assert all(answer.count(b"HTTP/1.1 ") == 1 for answer in answers)

@@ -79,7 +79,7 @@ def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) ->
     attack = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     try:
         if mode != "range":  # Range clients get a response immediately and disconnect.
-            until(lambda: open_connections(daemon) > ATTACKERS / 2, "the attack under way")
+            until(lambda: open_connections(daemon) > ATTACKERS / 2, "the attack is in progress")
         during = min(p99(daemon) for _ in range(3))
         out, _ = attack.communicate(timeout=SECONDS * 5)
     finally:

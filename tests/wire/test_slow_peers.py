@@ -39,7 +39,7 @@ POST_HEAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n"
 WAITS = """
 async def on_response(self, req, res):
     await asyncio.sleep(0)
-    class Tenfold:  # So that the first octets are more than the client takes.
+    class Tenfold:  # So that the first bytes are more than the client takes.
         def chunk(self, data):
             return bytes(data) * 10
         def end(self):
@@ -164,7 +164,7 @@ def test_pipelined_requests_wait_until_responses_are_read() -> None:
         for _ in range(20):
             other.sendall(GET)
             read_response(other)
-        assert len(origin.requests) - before == 20, "none of them for who does not read"
+        assert len(origin.requests) - before == 20, "none is sent for a client that does not read"
         buffer = bytearray()
         assert all(len(read_response(sock, buffer)[1]) == size for _ in range(count))
 
@@ -469,7 +469,7 @@ def test_failing_deadline_callback_does_not_block_the_others() -> None:
 
 
 def test_unread_returns_nothing_for_a_closed_socket() -> None:
-    """The request must still end if the descriptor is gone."""
+    """The request must still end if the descriptor is closed."""
     transport = asyncio.Transport({"socket": socket.socket()})
     transport.get_extra_info("socket").close()
     assert unread(transport) == []
@@ -519,6 +519,6 @@ def test_unsupported_tcp_quickack_is_tolerated(monkeypatch: pytest.MonkeyPatch) 
 
     with Origin(answer) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(POST_HEAD)
-        until(lambda: proxy.running, "the request's head")
+        until(lambda: proxy.running, "the request headers")
         sock.sendall(b"body")
         assert read_response(sock)[1] == b"ok"

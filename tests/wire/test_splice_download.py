@@ -44,7 +44,7 @@ def begun(proxy: Proxy) -> int:
 def over(proxy: Proxy) -> None:
     """Wait until no splice or request is running."""
     until(lambda: proxy.call(lambda: not Splice.running), "the splice's end")
-    until(lambda: not proxy.running, "the exchange's end")
+    until(lambda: not proxy.running, "the request ends")
 
 
 def test_bodies_arrive_intact_and_connections_are_reused() -> None:
@@ -58,7 +58,7 @@ def test_bodies_arrive_intact_and_connections_are_reused() -> None:
                 over(proxy)
         assert len(origin.connections) == 1
         sent = "lb_response_bytes_total"
-        until(lambda: proxy.reading.refresh().total(sent) > 3 * len(BODY), "all octets counted")
+        until(lambda: proxy.reading.refresh().total(sent) > 3 * len(BODY), "all bytes are counted")
 
 
 def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:

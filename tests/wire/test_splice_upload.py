@@ -41,7 +41,7 @@ def passing(proxy: Proxy) -> Iterator[socket.socket]:
     with proxy.connect() as sock:
         sock.sendall(post(BODY))
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
-        until(lambda: not proxy.running, "the exchange's end")
+        until(lambda: not proxy.running, "the request ends")
         yield sock
 
 
@@ -130,7 +130,7 @@ def test_client_disconnect_mid_body_aborts_the_request() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
             sock.sendall(post(BODY)[:-1])
-        until(lambda: not proxy.running, "the exchange's end")
+        until(lambda: not proxy.running, "the request ends")
         until(lambda: proxy.idle + proxy.busy == 0, "the backend's connection to be closed")
         assert len(origin.requests) == 1
 

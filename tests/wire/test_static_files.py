@@ -180,7 +180,7 @@ def test_html_pages_are_found_without_their_extension(folder: Path) -> None:
         (folder / "about.html").write_text("about us")
         assert ask(proxy, "/s/about")[2] == b"about us"
         (folder / "blog" / "index.html").write_text("index")
-        until(lambda: ask(proxy, "/s/blog")[0] == 301, "the folder has a page of its own")
+        until(lambda: ask(proxy, "/s/blog")[0] == 301, "the directory has an index page")
         (folder / "about.html").unlink()
         assert ask(proxy, "/s/about")[0] == 404
 
@@ -306,7 +306,7 @@ def test_file_supports_validators_ranges_and_cache_headers(folder: Path) -> None
         head = ask(proxy, "/s/a.css", "HEAD")
         assert (head[0], head[1]["content-length"], head[2]) == (200, str(len(CSS)), b"")
         assert ask(proxy, "/s/a.css", "POST")[0] == 405
-        until(lambda: answers(proxy) == {"2xx": 6, "3xx": 1, "4xx": 2}, "the folder's counters")
+        until(lambda: answers(proxy) == {"2xx": 6, "3xx": 1, "4xx": 2}, "the directory's counters")
 
 
 @pytest.mark.parametrize("slow", [False, True])
@@ -354,7 +354,7 @@ def test_hung_disk_read_does_not_block_other_requests(
     with serving(folder) as proxy, proxy.connect() as waiting, proxy.connect() as left:
         for sock in (left, waiting):
             sock.sendall(b"GET /s/docs/ HTTP/1.1\r\nHost: a\r\n\r\n")
-        until(asked.is_set, "somebody who waits for the disk")
+        until(asked.is_set, "a request waits for the disk")
         left.close()
         for _ in range(3):
             assert ask(proxy, "/s/a.css")[0] == 200

@@ -41,7 +41,7 @@ def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
         code = a.ask("PATCH", FIRST, {"weight": 6}).code
         assert code in ("no-quorum", "unknown-outcome")  # The write may already have been sent.
         assert monotonic() - began < ANSWER_SECONDS
-        until(lambda: "cannot reach" in detail(b), "it says what is wrong")
+        until(lambda: "cannot reach" in detail(b), "the error is reported")
         group.server.start()
         until(lambda: write(b, 7) == 200, "it is written to again")
         until(lambda: weight(a) == 7, "it is read again")
@@ -69,7 +69,7 @@ def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
             assert "set cluster.store to a new path" in detail(desk)
         for desk in (a, b):
             desk.go_by(f"{server.url}/two")
-            until(lambda desk=desk: write(desk, 6) == 200, "it goes on with what it has")  # type: ignore[misc]
+            until(lambda desk=desk: write(desk, 6) == 200, "writes resume with the existing data")  # type: ignore[misc]
 
 
 @pytest.mark.usefixtures("impatient")
@@ -90,11 +90,12 @@ def test_member_absent_during_a_store_rollback_learns_it_from_peers(tmp_path: Pa
         shutil.rmtree(server.folder / "data")
         shutil.copytree(tmp_path / "backup", server.folder / "data")
         server.start()
-        until(lambda: "went back to revision" in detail(a), "who was there notices")
+        until(lambda: "went back to revision" in detail(a), "the connected member notices")
         group.start("b", wait=False)
         b = group["b"]
         until(
-            lambda: f"other members have seen revision {told}" in detail(b), "who was away is told"
+            lambda: f"other members have seen revision {told}" in detail(b),
+            "the member that was offline is notified",
         )
         assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
 
@@ -105,7 +106,10 @@ def test_restarted_member_keeps_its_id_and_wiped_one_replaces_itself(tmp_path: P
         until(lambda: write(group["a"], 5) == 200, "it is written to")
         ids = {each.name: each.id for each in members(group)}
         group.stop("b")
-        until(lambda: group["a"].get("/v1/cluster").plain["leader"] == "a", "who is left leads")
+        until(
+            lambda: group["a"].get("/v1/cluster").plain["leader"] == "a",
+            "the remaining member becomes leader",
+        )
         group.start("b")
         assert {each.name: each.id for each in members(group)} == ids
         assert weight(group["b"]) == 5
@@ -150,6 +154,9 @@ def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
         group.server.start()
         group.start("b")  # It finds the store empty.
         group.start("a", wait=False)
-        until(lambda: "the external store holds cluster" in detail(group["a"]), "it says so")
+        until(
+            lambda: "the external store holds cluster" in detail(group["a"]),
+            "the mismatch is reported",
+        )
         assert weight(group["a"]) == 1
         assert len(group["b"].instance.store.registry.members) == 1

@@ -44,7 +44,7 @@ def test_cluster_migrates_to_a_store_and_back(
             for desk in desks:
                 desk.go_by(None if place == "members" else place)
             for desk in desks:
-                until(lambda desk=desk: write(desk, weight).status == 200, "it goes on there")  # type: ignore[misc]  # noqa: B023
+                until(lambda desk=desk: write(desk, weight).status == 200, "writes resume")  # type: ignore[misc]  # noqa: B023
                 shown = desk.get(f"{APP}?consistent=true")
                 assert shown.plain["backends"][0]["weight"] == weight
                 revision = int(shown.headers["X-Revision"])

@@ -150,7 +150,7 @@ async def test_bug_in_dialling_is_logged_and_dialling_continues(
         await until(lambda: a.reaches(b))
 
 
-async def test_a_call_is_answered_by_id_and_by_address() -> None:
+async def test_a_call_gets_a_reply_by_id_and_by_address() -> None:
     a, b = some(2, with_secret)
     async with instances(a, b):
         a.meet(b)
@@ -490,7 +490,7 @@ def test_call_refused_is_for_methods_and_peer_refused_for_callers() -> None:
     assert issubclass(PeerRefused, CallRefused)
 
 
-async def test_a_member_is_gone_where_none_of_its_addresses_listens(
+async def test_a_member_is_down_if_none_of_its_addresses_listens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def resolve(_: Peers, address: str) -> list[tuple[str, int]]:

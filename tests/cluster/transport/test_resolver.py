@@ -64,7 +64,7 @@ async def test_members_connect_though_lookups_outlast_the_dial_timeout(
         # Slow name resolution must not make a member count as lost.
         assert (await a.peers.call(named(b), "who", {}, 1.2))["name"] == "b"
         await until(lambda: a.reaches(b))
-        assert names.asked == 1, "one lookup is for all who ask"
+        assert names.asked == 1, "concurrent callers share one lookup"
 
 
 async def test_unresponsive_address_leaves_time_for_the_next() -> None:

@@ -178,7 +178,7 @@ async def test_new_certificate_and_ca_are_loaded(
         others.trust(CA, OTHER_CA)
         await until(lambda: caplog.text.count("reloaded the cluster certificates") == 2)
         assert await a.peers.call(b.address, "who", {}, PATIENCE)
-        assert before <= a.peers._all, "who is connected stays"
+        assert before <= a.peers._all, "existing connections stay open"
     assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
 
 

@@ -205,7 +205,7 @@ async def test_wrong_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> Non
                     await asks.peers.call(other.address, "who", {}, PATIENCE)
                 assert refused.value.code == "wrong-secret"
         assert not a.peers.connected
-        assert not a.peers.refusals, "what nobody proved is not to be believed"
+        assert not a.peers.refusals, "unauthenticated claims are not trusted"
         said = warnings_in(caplog)  # Read now, because shutdown logs unreachable peers.
 
     # Each side logs that it rejected 127.0.0.1 and that the dialled address rejected it.
