@@ -83,7 +83,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
             self.ctx.every(LOOK_S, self._look)
 
     def _read(self) -> None:
-        assert self.config.page is not None, "see start"
+        assert self.config.page is not None, "internal error: no maintenance page is set"
         self._say(read_file(self.config.page, PAGE_BYTES_MAX))
 
     def _say(self, body: str | bytes) -> None:
@@ -105,7 +105,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         return self._reply
 
     def _look(self) -> None:
-        assert self.config.flag_file is not None, "see start"
+        assert self.config.flag_file is not None, "internal error: no flag_file is set"
         closed = os.path.exists(self.config.flag_file)
         if closed != self._closed:
             self._closed = closed

@@ -71,7 +71,7 @@ class Access:
             caller = request[CALLER] = self._caller(request)
             connection = request.protocol
             assert isinstance(connection, AdminConnection), (
-                "the request must come from an admin connection"
+                "internal error: the request has no admin connection"
             )
             with connection.at_work():
                 if not allows(caller.role, need):

@@ -116,8 +116,8 @@ class GroupActions:
         if not isinstance(lost, list) or not 0 < len(lost) <= LOST_MAX:
             raise ApiProblem(
                 "bad-request",
-                '"lost" must be a list of the voters that were lost',
-                "if no voter was lost, recovery is not needed",
+                '"lost" must be a list of the voting cluster members that are permanently lost',
+                "if no voting member was lost, recovery is not needed",
             )
         names = tuple(_name_in(each) for each in lost)
         return await self._act(self._instance.group.recover(names, self._by(request)))

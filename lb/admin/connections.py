@@ -225,7 +225,9 @@ class AdminConnection(web.RequestHandler):
         if status >= 500:
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
-            raise ConnectionError("the response has already started")
+            raise ConnectionError(
+                "cannot send an error: the admin API response has already started"
+            )
         response = as_response(ApiProblem("bad-request", "the request is not valid HTTP"))
         response.headers.update(HEADERS)
         response.force_close()

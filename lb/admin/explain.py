@@ -67,7 +67,7 @@ class Serving:
 def serving_of(edition: Edition) -> Serving:
     """Decode a worker config snapshot, leaving out expired client blocks."""
     change = Assembly().load(edition)
-    assert change.plans is not None, "a complete config snapshot must have all its sections"
+    assert change.plans is not None, "internal error: the workers' config is missing a section"
     assert change.verdicts is not None
     upstreams, ejections = change.upstreams or {}, change.ejections or {}
     now, blocks = wall_time(), change.blocks or {}

@@ -51,7 +51,7 @@ async def with_files(
 def _look(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str, str, str]:
     """Return ("", name, name with symlinks resolved), or (reason, "", "") if there is no file."""
     files = route.files
-    assert files is not None, "the route must serve files"
+    assert files is not None, "internal error: the route serves no files"
     if name is None:
         return "not a valid file name", "", ""
     whole = not name or name.endswith("/")
@@ -72,7 +72,7 @@ def _look(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str
 
 def _told(plain: Mapping[str, Any], route: Route, name: str, missing: str) -> dict[str, Any]:
     files = route.files
-    assert files is not None, "the route must serve files"
+    assert files is not None, "internal error: the route serves no files"
     if plain["method"] not in ("GET", "HEAD"):
         if route.upstream or route.split:
             return {}

@@ -145,7 +145,7 @@ class Locks:
         lock = reply.locks[command.lock]
         if reply.outcome is Outcome.QUEUED:
             return await self._wait(request, command)
-        assert lock is not None, "the lock was just acquired"
+        assert lock is not None, "internal error: a lock that was just acquired is missing"
         if reply.repeated or self._clock() > began + command.ttl * FRESH_SHARE:
             await self._instance.group.renew_lock(command.lock, lock.token)
         return lock
@@ -214,7 +214,9 @@ class Locks:
     def _is_over(self, request: web.Request) -> bool:
         """Return whether the client has disconnected or this instance is shutting down."""
         visit = request.protocol
-        assert isinstance(visit, AdminConnection), "the request must come from an admin connection"
+        assert isinstance(visit, AdminConnection), (
+            "internal error: the request has no admin connection"
+        )
         return visit.lost.done() or self._stopping
 
     async def _comes(self, request: web.Request, command: TakeLock) -> bool:
@@ -230,7 +232,9 @@ class Locks:
                 "try again later",
             )
         visit = request.protocol
-        assert isinstance(visit, AdminConnection), "the request must come from an admin connection"
+        assert isinstance(visit, AdminConnection), (
+            "internal error: the request has no admin connection"
+        )
         comes = asyncio.get_running_loop().create_future()
         waits = self._waits.setdefault(command.lock, {})
         waits[comes] = command.request

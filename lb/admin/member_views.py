@@ -77,7 +77,9 @@ class MemberApi:
                 return {}
             case _:
                 raise ApiProblem(
-                    "bad-request", "the cut call requires an upstream, a key and a revision"
+                    "bad-request",
+                    "a cluster member's request to close a backend's connections must specify an "
+                    "upstream, a backend key and a revision",
                 )
 
     async def standing(self, _: object, __: Plain) -> Plain:
@@ -99,7 +101,9 @@ async def view_from_here(instance: Instance, params: Plain) -> Plain:
     """Return backend health and in-flight counts for an upstream, or for all if its name is ""."""
     name = params.get("upstream")
     if not isinstance(name, str):
-        raise ApiProblem("bad-request", "the view call requires an upstream")
+        raise ApiProblem(
+            "bad-request", "a cluster member's request for backend status must specify an upstream"
+        )
     known = upstream_names(instance)
     revision = instance.routed_revision()
 

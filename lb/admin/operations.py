@@ -94,7 +94,7 @@ class Operation:
         """Register `handler` for this operation, and take the summary from its docstring."""
         self.summary = " ".join((inspect.getdoc(handler) or "").partition("\n\n")[0].split())
         assert (self.method, self.path) not in OPERATIONS, (
-            f"two handlers are registered for {self.method} {self.path}"
+            f"internal error: two handlers are registered for {self.method} {self.path}"
         )
         OPERATIONS[self.method, self.path] = vars(handler)["operation"] = self
         return handler

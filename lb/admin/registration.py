@@ -87,7 +87,7 @@ def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
     `reason` reports only an IP address outside the allowed networks. Doing that for a host name
     would leak how this instance resolves it.
     """
-    assert backend.ttl is not None, "a register token's backend has a lease"
+    assert backend.ttl is not None, "internal error: a self-registered backend has no ttl"
     address, networks = backend.address, backend.networks
     barred = networks is not None and not is_name(address) and not is_within(address, networks)
     return {

@@ -57,10 +57,10 @@ class Server:
         self._door: AdminListener | None = None
 
     async def start(self, sock: socket.socket) -> None:
-        assert self._runner is None, "a server listens on only one socket"
+        assert self._runner is None, "internal error: the admin server was started twice"
         self._runner = web.AppRunner(self._app, shutdown_timeout=STOP_SECONDS_MAX)
         await self._runner.setup()
-        assert self._runner.server is not None, "the server must be set up first"
+        assert self._runner.server is not None, "internal error: the admin server is not set up"
         self._door = AdminListener(self._runner.server, self._tls)
         await self._door.open(sock)
 

@@ -105,5 +105,5 @@ def edges_by_weight(candidates: Sequence[C]) -> list[float]:
     """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]
-    assert not edges or edges[-1] == 1.0, "the last interval must cover the largest random value"
+    assert not edges or edges[-1] == 1.0, "internal error: the balancer's weight ranges have a gap"
     return edges

@@ -97,7 +97,7 @@ class LeastRequests(Balancer[C]):
                 self._backups.on_request_start(candidate)
             return
         due = self._first_by_turn()
-        assert due is not None, "at least one endpoint must have been selected"
+        assert due is not None, "internal error: least_requests selected no backend"
         if due is not standing:
             due.turn = max(due.turn, standing.turn - TURNS_SAVED_MAX * due.turn_step)
         standing.turn += standing.turn_step

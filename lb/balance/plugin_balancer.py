@@ -23,7 +23,7 @@ def guarded(
 ) -> Balancer[C]:
     """Return a guarded instance of `policy`, which acts as round robin if `policy` is None."""
     made: Balancer[C] = Guarded(candidates, rng, before)
-    assert isinstance(made, Guarded), "the balancer was just created as Guarded"
+    assert isinstance(made, Guarded), "internal error: the plugin balancer is not wrapped"
     made.follow(policy, candidates, rng, before)
     return made
 

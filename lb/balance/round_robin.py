@@ -101,7 +101,7 @@ class RoundRobin(Balancer[C]):
         """Skip the turns of tried candidates, which preserves the others' relative shares."""
         for _ in range(PASSES_MAX):
             candidate = self.pick()
-            assert candidate is not None, "at least one endpoint must be available"
+            assert candidate is not None, "internal error: round robin has no available backend"
             if candidate not in tried:
                 return candidate
         self._other_at = (self._other_at + 1) % len(self._candidates)
@@ -129,7 +129,7 @@ def lay_out_turns(weights: Sequence[int]) -> list[int]:
         richest = credit.index(max(credit))  # ties go to the first, for determinism
         credit[richest] -= total
         turns.append(richest)
-    assert not any(credit), "all credits are zero after a full round"
+    assert not any(credit), "internal error: round robin ended a round unbalanced"
     return turns
 
 

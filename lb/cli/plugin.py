@@ -93,7 +93,7 @@ def list_(path: str | None) -> None:
     for sort in ("plugin", "balancer", "health_check"):
         for name in known.names(sort):
             code = known.code(sort, name)
-            assert code is not None, "the plugin must have been found by name"
+            assert code is not None, "internal error: the requested plugin was not looked up"
             own = "entry" not in code and code["file"] not in known.read
             rows.append(
                 {
@@ -245,7 +245,9 @@ def _tried(
         key = ".".join(map(str, first["loc"]))
         said = f"{key}: {first['msg']}" if key else first["msg"]
         raise PluginError(
-            f"settings: {said}", "pass settings with --settings 'key = \"value\"'", file
+            f"invalid plugin settings: {said}",
+            "pass settings with --settings 'key = \"value\"'",
+            file,
         )
     took: dict[str, tuple[int, float]] = {}
     head = TRIED[0]

@@ -181,7 +181,7 @@ def _plain_damage(error: DamagedLog) -> dict[str, Any]:
 def _read_what_can_be_read(files: FileSystem, path: str) -> tuple[list[Segment], DamagedLog | None]:
     names = segment_files(files.list_directory(path))
     if not names:
-        raise OperatorError(f"there is no log in {path}")
+        raise OperatorError(f"there is no Raft log in {path}")
     segments: list[Segment] = []
     for name in names:
         file = f"{path}/{name}"

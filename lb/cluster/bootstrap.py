@@ -194,8 +194,8 @@ class Formation:
             await self.begin_anew(Registry(id=new_group(), level=level or LEVEL, election=rule))
         else:
             log.warning(
-                "the cluster log is missing: bootstrapping again from the last good "
-                "registry (this instance's saved copy of the cluster state)"
+                "the cluster's Raft log is missing: bootstrapping again from this instance's "
+                "saved copy of the cluster state (last-good.json)"
             )
             await self.begin_anew(after_disaster(kept, self._group.wall()))
 
@@ -247,7 +247,7 @@ class Formation:
 
     async def _look_around(self) -> None:
         group, config = self._group, self._group.config()
-        assert config is not None, "a standalone instance has no peers"
+        assert config is not None, "internal error: joining a cluster without [cluster]"
         answers = await self._ask_who(config)
         self.heard = self.heard or bool(answers)
         self.comes_late = any(answer.group for answer in answers.values())
@@ -289,7 +289,11 @@ class Formation:
     def _wait(self, decision: Wait) -> None:
         if decision != self.waiting:
             why = f": {decision.why}" if decision.why else ""
-            log.info("forming a cluster: waiting for %s%s", ", ".join(decision.for_) or "you", why)
+            log.info(
+                "forming a cluster: waiting for %s%s",
+                ", ".join(decision.for_) or "an operator",
+                why,
+            )
         self.waiting = decision
 
     async def _ask_who(self, config: GroupConfig) -> dict[str, WhoReply]:

@@ -252,7 +252,7 @@ class JournalReplica:
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
         applied = await self._append(Item(ItemKind.COMMAND, encode_command(command), term))
-        assert applied.reply is not None, "a local proposal must be a command"
+        assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
     async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
@@ -451,7 +451,7 @@ class JournalReplica:
                             self._take(page)
                             await asyncio.sleep(0)
             except TimeoutError:
-                log.debug("reading the entries of the external store again")
+                log.debug("reading changes from the external store timed out; retrying")
             except EntriesGone:
                 await self._skip()
             except StoreError as error:

@@ -60,7 +60,7 @@ class LastGood:
                 return None
             form, body = unseal(data)
             if form != LAST_GOOD_FORMAT:
-                raise DamagedError(f"this version does not support format {form}")
+                raise DamagedError(f"this version of Accord does not support file format {form}")
             registry, self.place = registry_from_plain(body["registry"]), tuple(body["place"])
             self.written_at = self._path.stat().st_mtime
         except (OSError, DamagedError, KeyError, TypeError, ValueError, AttributeError) as error:

@@ -54,7 +54,7 @@ def on_leader(method: Call[P]) -> Call[P]:
 
     @wraps(method)
     async def anywhere(self: LeaderCalls, /, *given: P.args, **named: P.kwargs) -> Plain:
-        assert not named, "only a log position can be sent to the leader"
+        assert not named, "internal error: only a log position can be sent to the leader"
         group = self._group
         if group.member().leads:
             return await method(self, *given, **named)
@@ -66,13 +66,13 @@ def on_leader(method: Call[P]) -> Call[P]:
         except PeerRefused as error:
             raise _raised_there(error) from None
         except PeerTimeout as error:
-            raise UnknownOutcome(f"the leader did not respond: {error.message}") from None
+            raise UnknownOutcome(f"the cluster leader did not respond: {error.message}") from None
         except PeerUnreachable as error:
             if error.sent:
                 raise UnknownOutcome(
-                    f"lost the connection to the leader: {error.message}"
+                    f"lost the connection to the cluster leader: {error.message}"
                 ) from None
-            raise NoQuorum(f"cannot reach the leader: {error.message}") from None
+            raise NoQuorum(f"cannot reach the cluster leader: {error.message}") from None
 
     return anywhere
 
@@ -142,13 +142,17 @@ class LeaderCalls:
         wanted = member_named(replica.registry, to) if to else leader_tasks.successor()
         if wanted is None:
             raise RefusedError(
-                "not-found", f"member {to} does not exist" if to else "no other voter is up"
+                "not-found",
+                f"member {to} does not exist"
+                if to
+                else "no other voting member is up to take over as the cluster leader",
             )
         if wanted.id == replica.id:
             return {"leader": wanted.name}
         if wanted.id not in replica.status().conf.voters:
             raise RefusedError(
-                "conflict", f"{wanted.name} is a learner and cannot become the leader"
+                "conflict",
+                f"{wanted.name} is a learner (a non-voting member) and cannot become the leader",
             )
         if not leader_tasks.is_up(wanted.id):
             raise RefusedError(
@@ -201,7 +205,7 @@ def refusing(method: Method) -> Method:
             return await method(claim, params)
         except (KeyError, TypeError, ValueError) as error:
             raise CallRefused(
-                "bad-request", f"malformed request from a peer: {error!r}", ""
+                "bad-request", f"malformed request from another cluster member: {error!r}", ""
             ) from None
         except AccordError as error:
             code = getattr(error, "code", "conflict")

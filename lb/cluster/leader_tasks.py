@@ -266,7 +266,11 @@ class LeaderTasks:
 
     async def _give_vote(self, learner: Member) -> None:
         await self._decide(MemberChange.PROMOTE, learner, By(member=self._own, source="group"))
-        log.info("member %s has caught up and is now a voter", learner.name)
+        log.info(
+            "member %s has caught up with the cluster state and is now a voter (it counts toward "
+            "the quorum)",
+            learner.name,
+        )
 
     def _next_voter(self, voters: int) -> Member | None:
         """Return a caught-up learner to promote in a cluster with `voters` voters, or None."""
@@ -306,7 +310,8 @@ class LeaderTasks:
                 self._require_silent(before)
                 await self._decide(MemberChange.REMOVE, before, by)
                 log.warning(
-                    "member %s joined with a new ID; removed its old, unresponsive entry",
+                    "member %s joined with a new ID; removed its old, unresponsive entry from "
+                    "the cluster's member list",
                     before.name,
                 )
             await self._decide(MemberChange.ADD_LEARNER, member, by)
@@ -327,7 +332,9 @@ class LeaderTasks:
             voters = self._replica.status().conf.voters
             if voters == {member.id}:
                 raise RefusedError(
-                    "conflict", f"{name} is the only voter", "a cluster needs at least one voter"
+                    "conflict",
+                    f"cannot remove {name}: it is the cluster's only voting member",
+                    "a cluster needs at least one voting member",
                 )
             heir = self._next_voter(len(voters) - 1) if member.voter else None
             if heir is not None:
@@ -337,9 +344,9 @@ class LeaderTasks:
             if not force and member.voter and up * 2 <= len(left):
                 raise RefusedError(
                     "conflict",
-                    f"removing {name} would lose the quorum: only {up} of {len(left)} voters "
-                    "would be up",
-                    "start the other voters first, or repeat with --force",
+                    f"removing {name} would lose the quorum: only {up} of {len(left)} voting "
+                    "members would be up",
+                    "start the other voting members first, or repeat with --force",
                 )
             await self._decide(MemberChange.REMOVE, member, by)
         log.info("member %s has been removed", name)
@@ -430,6 +437,8 @@ class LeaderTasks:
         if successor is not None and self._replica.status().transferee == NOBODY:
             trouble = describe_disk(self._replica.disk_trouble)
             log.error(
-                "the leader's disk %s: transferring leadership to %s", trouble, successor.name
+                "the cluster leader's disk %s: transferring leadership to %s",
+                trouble,
+                successor.name,
             )
             self._replica.transfer(successor.id)

@@ -232,7 +232,7 @@ class Group:
 
     async def _meet_others(self, sock: socket.socket) -> None:
         config = self.config()
-        assert config is not None, "a standalone instance has no peers"
+        assert config is not None, "internal error: connecting to peers without [cluster]"
         self._security = await asyncio.to_thread(security_of, config)
         self.peers = Peers(
             self._claim, self._security, self._hear, self._methods, self._admits, self._miss
@@ -254,7 +254,8 @@ class Group:
         before, self._store = self._store, _store_of(config)
         if self._store != before and self.trouble is None:
             log.info(
-                "cluster state location changed: now using %s", config.store or "the embedded log"
+                "cluster state location changed: now using %s",
+                config.store or "the Raft log on the members' own disks",
             )
             self.formation = Attachment(self) if config.store else Formation(self)
             self._look_anew()
@@ -331,7 +332,8 @@ class Group:
         if identity.standing is MemberStage.MEMBER:
             if not self.files.has_log:
                 log.warning(
-                    "the log of member %x is missing: this instance continues as a new member",
+                    "the Raft log of cluster member %x is missing from data_dir: this instance "
+                    "continues as a new member",
                     identity.member,
                 )
                 return None
@@ -514,7 +516,10 @@ class Group:
         replica = self.member()
         if not replica.leads and self.others.have_no_room():
             # The leader would drop the proposal silently, leaving its outcome unknown here.
-            raise NotStored("the disks of all voters are nearly full", "free disk space")
+            raise NotStored(
+                "cannot store the change: the disks of all voting cluster members are nearly full",
+                "free disk space",
+            )
         if (level := level_of(command)) > replica.registry.level:
             await self.others.require_level(level, command.by)
         return await replica.propose(command)

@@ -163,7 +163,7 @@ class IdentityFiles:
             raise DamagedLog(
                 self.log_path,
                 0,
-                f"the log belongs to member {ours.member:x} of cluster {ours.group}, but "
+                f"the Raft log belongs to member {ours.member:x} of cluster {ours.group}, but "
                 f"{self._path} identifies this instance as member {identity.member:x} of cluster "
                 f"{identity.group}",
             )
@@ -224,7 +224,9 @@ class IdentityFiles:
         self.write(identity)
         if self.has_log:
             log.info(
-                "the embedded log is no longer used and was moved to %s", self.set_aside("moved")
+                "the cluster state is now in an external store, so this instance's Raft log was "
+                "moved to %s",
+                self.set_aside("moved"),
             )
 
     def set_aside(self, why: str) -> str:
@@ -236,7 +238,7 @@ class IdentityFiles:
                 self._files.sync_directory(str(self._folder))
                 return aside
         raise StartError(
-            f"there are too many old log directories next to {self.log_path}",
+            f"there are too many old Raft log directories next to {self.log_path}",
             "remove the old directories",
         )
 

@@ -133,7 +133,7 @@ class OtherMembers:
             "run `lb cluster backup FILE` on this instance to save its data; then stop it, remove "
             "raft/ from its data_dir, and start it again"
         )
-        assert group.identity is not None, "a participating instance must be a member"
+        assert group.identity is not None, "internal error: this instance has no member ID"
         replica.halt(why, hint)
         group.identity = await asyncio.to_thread(group.files.stop, group.identity, f"{why}; {hint}")
 

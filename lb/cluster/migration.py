@@ -112,7 +112,7 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
     if replay.registry.id != registry.id or await journal.newest():
         if undo:
             raise StoreError(
-                f"an instance has already switched to {registry.moved}",
+                f"cannot undo the migration: an instance has already switched to {registry.moved}",
                 "switch the other instances too; you can then migrate back with `lb store migrate "
                 "--to members`",
             )

@@ -336,7 +336,7 @@ class GroupOperations(LeaderCalls):
         if config is not None and config.store is not None:
             raise RefusedError(
                 "in-a-store",
-                f"`lb cluster {what}` requires the embedded log, but this cluster uses an "
+                f"`lb cluster {what}` requires the built-in Raft log, but this cluster uses an "
                 "external store",
                 "see docs/how-to/external-stores.md for what to do instead",
             )

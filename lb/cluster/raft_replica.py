@@ -279,11 +279,11 @@ class Replica:
 
         def attempt(ctx: bytes) -> None:
             if term and (not self.leads or self.node.term != term):
-                raise Dropped("this member is no longer the leader")
+                raise Dropped("this member is no longer the cluster leader")
             self.node.propose(data, ctx)
 
         applied = await self._decide(attempt, repeatable=command.idempotency_key is not None)
-        assert applied.reply is not None, "a local proposal must be a command"
+        assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
     async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
@@ -361,7 +361,8 @@ class Replica:
     async def _try(self, attempt: Callable[[bytes], None], until: float) -> Applied | End:
         if len(self._waiting) >= WAITING_MAX:
             raise NotStored(
-                f"too many writes are queued (limit {WAITING_MAX})", "try again in a moment"
+                f"too many writes are queued for the cluster's Raft log (limit {WAITING_MAX})",
+                "try again in a moment",
             )
         ctx = self._waiting.new_ctx()
         answer = self._waiting.proposed(ctx)
@@ -415,7 +416,7 @@ class Replica:
         try:
             message = decode(data)
         except BadMessageError as error:
-            log.warning("member %d sent an invalid message: %s", frm, error.message)
+            log.warning("cluster member %d sent an invalid message: %s", frm, error.message)
             return
         if message.frm != frm or message.to != self.id or len(self._inbox) >= INBOX_MAX:
             return
@@ -510,7 +511,9 @@ class Replica:
                 self.node.report_unreachable(self._unreachable.pop())
                 driver.drive(self.node, self)
         except AssertionError:
-            log.exception("the consensus state is inconsistent; this is a bug")
+            log.exception(
+                "internal error: this cluster member's Raft state is inconsistent; this is a bug"
+            )
             self.halt(
                 "its consensus state is inconsistent",
                 "report the traceback above, and restart this instance",

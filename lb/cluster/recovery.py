@@ -39,7 +39,8 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
     if set(lost) != set(voters):
         raise RefusedError(
             "conflict",
-            f"--lost must list all other voters: {', '.join(sorted(voters)) or 'none'}",
+            "--lost must list all other voting members of the cluster: "
+            f"{', '.join(sorted(voters)) or 'none'}",
         )
     peers, ours = group.peers, group.place
     looks = [look_for(peers, each, ours) for each in voters.values()] if peers else []

@@ -123,7 +123,7 @@ def decode_batch(data: bytes) -> Batch:
             kind, term, length = _ITEM.unpack_from(body, at)
             at += _ITEM.size + length
             if at > len(body):
-                raise ValueError("the data is truncated")
+                raise ValueError("the entry is truncated")
             items.append(Item(ItemKind(kind), body[at - length : at], term))
     except (struct.error, ValueError) as error:
         raise CannotApplyError(
@@ -229,7 +229,9 @@ class Replay:
             made.doubted = head["doubted"]
             made._writers = dict(head["writers"])
         except (KeyError, ValueError, TypeError) as error:
-            raise BadStateError(f"cannot read the snapshot in the store: {error!r}") from None
+            raise BadStateError(
+                f"cannot read the saved cluster state (snapshot) in the external store: {error!r}"
+            ) from None
         return made
 
 

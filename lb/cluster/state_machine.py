@@ -144,13 +144,13 @@ def decode_state(data: bytes) -> Registry:
     """Decode the output of `encode_state`. Raise BadStateError if this version cannot."""
     if not data or data[0] != STATE_FORM:
         raise BadStateError(
-            f"the snapshot has format {data[0] if data else 'none'}, but this version reads "
-            f"format {STATE_FORM}",
+            f"the saved cluster state (snapshot) has format {data[0] if data else 'none'}, but "
+            f"this version reads format {STATE_FORM}",
             "run the version of Accord that wrote the snapshot",
         )
     try:
         return registry_from_plain(orjson.loads(unpack(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise BadStateError(
-            f"the snapshot does not contain a valid cluster state: {error!r}"
+            f"the saved cluster state (snapshot) is not valid: {error!r}"
         ) from error

@@ -39,7 +39,7 @@ class Attachment(Formation):
 
     async def _look_around(self) -> None:
         group, config = self._group, self._group.config()
-        assert config is not None, "a store requires a [cluster] table"
+        assert config is not None, "internal error: a store is in use without [cluster]"
         journal = await asyncio.to_thread(journal_of, config)
         replica: JournalReplica | None = None
         try:

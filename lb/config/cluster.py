@@ -195,8 +195,8 @@ class Group(Section):
             )
         if self.voters % 2 == 0:
             raise wrong(
-                f"voters must be odd: {self.voters} voters tolerate no more failures than"
-                f" {self.voters - 1}",
+                f"voters (the number of members that elect the leader) must be odd: {self.voters} "
+                f"voters tolerate no more failures than {self.voters - 1}",
                 f"use {self.voters - 1} or {self.voters + 1}",
                 at=("voters",),
             )

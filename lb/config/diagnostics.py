@@ -60,7 +60,7 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
     def __init__(self, problems: Iterable[Problem], count: int = 0) -> None:
         """`count` is the total number of errors, if `problems` lists only some."""
         found = tuple(problems)
-        assert found, "a config error must list at least one problem"
+        assert found, "internal error: a config error lists no problem"
         self.problems = found[:PROBLEMS_MAX]
         self.count = max(count, len(found))
         super().__init__(render(self.problems, self.count))

@@ -50,12 +50,16 @@ class Rolled:
         """Parse a rollout file. Raises ValueError if it has no valid header."""
         head, _, text = content.decode().partition("\n")
         if not head.startswith(HEAD):
-            raise ValueError("its first line is not a rollout header")
+            raise ValueError(
+                "the saved config does not start with the header that `lb rollout apply` adds"
+            )
         what = json.loads(head.removeprefix(HEAD))
         try:
             return cls(int(what["rollout"]), str(what["name"]), text, str(what["instead_of"]))
         except (KeyError, TypeError) as error:
-            raise ValueError(f"its rollout header has no {error} field") from None
+            raise ValueError(
+                f"the header of the saved rollout config has no {error} field"
+            ) from None
 
 
 @dataclass(frozen=True, slots=True)

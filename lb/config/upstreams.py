@@ -300,7 +300,8 @@ class Buffer(Section):
     def _fits(self) -> Buffer:
         if self.disk and not (self.request or self.response):
             raise wrong(
-                "disk has no effect without request or response, which enable buffering",
+                "buffer.disk has no effect unless buffer.request or buffer.response enables "
+                "buffering",
                 'add response = "256KiB"',
                 at=("disk",),
             )
@@ -342,7 +343,7 @@ class UpstreamTls(Section):
                 raise wrong(
                     f"{shown(self.server_name)} is not a host", error.hint, at=("server_name",)
                 ) from None
-            assert host, "a valid address must have a host"
+            assert host, "internal error: a validated address has no host"
         if self.ca and not self.verify:
             raise wrong("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self

@@ -57,7 +57,7 @@ def judge(files: ConfigFiles, folder: str) -> Config:
         findings += check(rest, files.tree, sound=sound)
     if findings or files.problems:
         raise errors_of(files, findings, unread)
-    assert config is not None, "a config that failed to load must have a problem"
+    assert config is not None, "internal error: the config failed to load without an error"
     return config
 
 

@@ -424,7 +424,7 @@ class Controller:
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run a background task, and report its exception to the event loop's handler."""
-        assert len(self._tasks) < TASKS_MAX, "signals and links come one by one"
+        assert len(self._tasks) < TASKS_MAX, "internal error: too many controller tasks"
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)

@@ -22,8 +22,8 @@ async def work(config_path: str, fd: int, first: ParserProcess) -> int:
     try:
         while await Controller(config_path, parser).main(os.dup(fd)):
             log.debug(
-                "controller paused: the controller of the other version is active during the "
-                "upgrade"
+                "upgrade: this controller process is paused while the other version's controller "
+                "manages the instance"
             )
     finally:
         parser.close()

@@ -92,7 +92,7 @@ class Parser:
             await self._listen(process)
         try:
             if not (at_start and self._owed):
-                assert process.stdin is not None, "the parser process must have a pipe"
+                assert process.stdin is not None, "internal error: the config parser has no pipe"
                 ask(
                     process.stdin, self._path, offered=offered, at_start=at_start, known=self._known
                 )
@@ -133,7 +133,7 @@ class Parser:
             self._pipe, _ = await connecting
 
     async def _next_answer(self) -> bytes:
-        assert self._answers is not None, "see _listen"
+        assert self._answers is not None, "internal error: the config parser has no pipe"
         size = int(await self._answers.readline())
         return await self._answers.readexactly(size)
 

@@ -291,7 +291,8 @@ class Reloader:
             silent = await parts.publisher.wait_live(edition.number, patience)
         for slot in sorted(silent):
             log.error(
-                "worker %d did not load config snapshot %d within %.0f s: replacing the worker",
+                "worker %d did not load the new config (snapshot %d) within %.0f s: replacing "
+                "the worker",
                 *(slot, edition.number, patience),
             )
             parts.supervisor.replace(slot)

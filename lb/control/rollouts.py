@@ -128,7 +128,7 @@ class Rollouts:
                 try:
                     await self._follow()
                 except (NoQuorum, NotStored, UnknownOutcome) as error:
-                    log.debug("operation postponed: %s", error.message)
+                    log.debug("config rollout step postponed: %s", error.message)
                     self._loop.call_later(AGAIN_SECONDS, self._woken.set)
                 except (AccordError, OSError) as error:
                     log.error("cannot process cluster-wide config rollouts now: %s", error)
@@ -210,7 +210,7 @@ class Rollouts:
         self._problem = None
         try:
             loaded = (await self._make_ready(rollout.name, rollout.config)).loaded
-            assert loaded.rollout is not None, "the config must have been parsed from the rollout"
+            assert loaded.rollout is not None, "internal error: the rollout's config was not parsed"
             in_place = replace(loaded.rollout, id=rollout.id)
             await self._keep(replace(rolled, instead_of=in_place.instead_of))
             reply = await self._reloader.take(replace(loaded, rollout=in_place))

@@ -145,7 +145,7 @@ class Resolver:
     @contextmanager
     def holding(self, addresses: Iterable[str]) -> Iterator[None]:
         """Also resolve these addresses within the block, so new backends are usable right away."""
-        assert not self._held, "one reload at a time"
+        assert not self._held, "internal error: two reloads are resolving names concurrently"
         self._held = frozenset(filter(is_name, addresses))
         self._follow()
         try:
@@ -192,7 +192,7 @@ class Resolver:
         if task.cancelled() or self._tasks.get(host) is not task:
             return
         bug = task.exception()
-        assert bug is not None, "lookups run until they are cancelled"
+        assert bug is not None, "internal error: a DNS lookup task ended early"
         self._loop.call_exception_handler(
             {"message": f"the lookups of {host} failed; this is a bug", "exception": bug}
         )

@@ -50,7 +50,7 @@ class ProbeResponse:
             if event.why:
                 raise ProbeError(f"invalid HTTP/2 response: {event.why}")
             if event.error_code and not self.status:
-                raise ProbeError(f"refused the request: {reason(event.error_code)}")
+                raise ProbeError(f"the backend refused the request: {reason(event.error_code)}")
             return True
         return False
 

@@ -34,7 +34,7 @@ class Overrides:
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
         """Force a backend `up` or `down`, or clear the override with `auto`. `why` is logged."""
-        assert to in WORDS, "the admin API validates the value"
+        assert to in WORDS, "internal error: unknown health override value"
         of_upstream = dict(self.forced.get(upstream, {}))
         before = of_upstream.pop(key, AUTO)
         if to == before:

@@ -47,7 +47,7 @@ class Limit:
         traceback: TracebackType | None,
     ) -> None:
         timer, self._timer = self._timer, None
-        assert timer is not None, "the context manager must be entered first"
+        assert timer is not None, "internal error: the time limit was never started"
         timer.cancel()
         self.spent = self._steps * self._step + min(self._in_step(), self._step)
         await self._timeout.__aexit__(kind, error, traceback)

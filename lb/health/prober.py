@@ -342,7 +342,7 @@ class Prober:
         if task.cancelled():
             return
         bug = task.exception()
-        assert bug is not None, "a health check task runs until it is cancelled"
+        assert bug is not None, "internal error: a health check task ended early"
         subject = watch.subject
         error = OurError(
             f"the health checks of {subject.upstream}/{subject.endpoint} failed with an internal "

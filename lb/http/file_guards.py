@@ -78,7 +78,7 @@ class FileGuards:
         plugins: Sequence[PluginUse],
     ) -> None:
         files = route.files
-        assert files is not None, "only routes with files have guards"
+        assert files is not None, "internal error: the route serves no files"
         self._router = router
         self._listener = listener
         self._route = route

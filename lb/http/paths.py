@@ -72,7 +72,11 @@ def _normalised(path: str) -> str:
     if "." in path:
         ended = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
         if ("\\" in ended or ";" in ended) and _HIDDEN_DOTS.search(ended):
-            raise ClientError(400, "the path contains a disguised dot segment")
+            raise ClientError(
+                400,
+                "the path contains a disguised dot segment (a form of . or .. that a backend "
+                "could resolve)",
+            )
         if "/./" in ended or "/../" in ended:
             path = _without_dot_segments(path)
     return _merged(path)

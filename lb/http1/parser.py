@@ -226,7 +226,9 @@ def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[byte
     """Apply all Connection, Upgrade and TE headers of a request; return Connection's options."""
     options = _options_in(connection)
     if options is None:
-        raise ClientError(400, f"Connection has more than {CONNECTION_OPTIONS_MAX} options")
+        raise ClientError(
+            400, f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options"
+        )
     fields.close = b"close" in options
     if b"upgrade" not in options:
         fields.upgrade = b""  # RFC 9110 7.8
@@ -258,7 +260,7 @@ def read_response_fields(block: bytes) -> ResponseFields:
         raise BackendError("Content-Length and Transfer-Encoding must not both be present")
     options = _options_in(nominated)
     if options is None:
-        raise BackendError(f"Connection has more than {CONNECTION_OPTIONS_MAX} options")
+        raise BackendError(f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options")
     fields.close, fields.persists = b"close" in options, b"keep-alive" in options
     fields.kept = _join_kept(kept, options)
     return fields
@@ -419,7 +421,7 @@ def _response_call(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _keep(fields: Any, value: bytes, _: set[bytes]) -> None:
-    raise AssertionError("this marker is compared by identity and must not be called")
+    raise AssertionError("internal error: a placeholder header handler was called")
 
 
 def _drop(fields: Any, value: bytes, _: set[bytes]) -> None:

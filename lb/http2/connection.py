@@ -157,7 +157,10 @@ class Connection(Sender):
                 at = end
                 count += 1
                 if len(self._out) > UNWRITTEN_MAX:
-                    raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many unread HTTP/2 frames")
+                    raise BreachError(
+                        ErrorCode.ENHANCE_YOUR_CALM,
+                        "too many received HTTP/2 frames are waiting to be processed",
+                    )
         except BreachError as breach:
             self._fail(breach.code, breach.why)
             return count
@@ -181,13 +184,15 @@ class Connection(Sender):
 
     def _take(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         if self._block_of and (kind != MORE or number != self._block_of):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "another frame interrupted a header block")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR, "another frame interrupted an HTTP/2 header block"
+            )
         if kind == HEADERS:
             self._take_headers(flags, number, payload)
         elif kind == DATA:
             self._take_data(flags, number, payload)
         elif not self._greeted and kind != SETTINGS:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS")
         elif kind == WINDOW and len(payload) == 4:
             self._take_window(number, int.from_bytes(payload, "big") & WINDOW_MAX)
         elif kind == SETTINGS:
@@ -263,7 +268,10 @@ class Connection(Sender):
         if stream is not None:
             self._refuse(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR,
+                "received a frame for an HTTP/2 stream that was never opened",
+            )
         elif not self._gone.get(number, True):
             self._mind_odd()
             self._frame(RESET, 0, number, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
@@ -275,14 +283,17 @@ class Connection(Sender):
 
     def _take_headers(self, flags: int, number: int, payload: bytes) -> None:
         if number % 2 == 0 or not self._greeted:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "HEADERS is not allowed on this stream")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR, "a HEADERS frame is not allowed on this HTTP/2 stream"
+            )
         on_itself = False
         if flags & PADDED:
             payload = _unpadded(payload)
         if flags & PRIORITIZED:
             if len(payload) < 5:
                 raise BreachError(
-                    ErrorCode.FRAME_SIZE_ERROR, "HEADERS is too short for its priority fields"
+                    ErrorCode.FRAME_SIZE_ERROR,
+                    "an HTTP/2 HEADERS frame is too short for its priority fields",
                 )
             on_itself = int.from_bytes(payload[:4], "big") & WINDOW_MAX == number
             payload = payload[5:]
@@ -290,7 +301,7 @@ class Connection(Sender):
         if flags & END_HEADERS:
             self._take_block(number, payload, ends=ends)
             if on_itself and (stream := self.streams.get(number)) is not None:
-                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "invalid stream priority")
+                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 stream priority")
         else:
             self._block_of, self._block_flags = number, flags
             self._block_frames, self._block_size = 1, len(payload)
@@ -305,7 +316,7 @@ class Connection(Sender):
         self._block_size += len(payload)
         limits = self._limits
         if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "the header block is too long")
+            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long")
         if flags & END_HEADERS:
             number, self._block_of = self._block_of, 0
             self._take_block(number, payload, ends=self._block_flags & END_STREAM != 0)
@@ -352,7 +363,7 @@ class Connection(Sender):
         if self._is_idle(number) or (number not in self._gone and len(self._gone) < GONE_MAX):
             raise BreachError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
         if not self._gone.get(number, True):
-            raise BreachError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
+            raise BreachError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
         self._mind_odd()
 
     def _open(self, number: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
@@ -389,7 +400,7 @@ class Connection(Sender):
     def _take_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
         check_trailers(fields)
         if not stream.whole:
-            raise ValueError("trailers without END_STREAM")
+            raise ValueError("the HTTP/2 trailers lack the END_STREAM flag")
         if stream.lacks():
             raise ValueError("the body length does not match Content-Length")
         self._events.append(TrailersReceived(stream.id, fields))
@@ -398,7 +409,7 @@ class Connection(Sender):
         status, length = response_length(fields)
         if status[:1] == b"1":
             if stream.whole:
-                raise ValueError("an interim response ends the stream")
+                raise ValueError("an interim (1xx) response must not end the HTTP/2 stream")
             self._events.append(InformationalResponseReceived(stream.id, fields))
             return
         stream.began = True
@@ -418,7 +429,8 @@ class Connection(Sender):
             self.sends += more
             if self.sends > WINDOW_MAX:
                 raise BreachError(
-                    ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                    ErrorCode.FLOW_CONTROL_ERROR,
+                    "the HTTP/2 flow-control window exceeds its maximum",
                 )
         elif stream is not None:
             stream.sends += more
@@ -430,19 +442,26 @@ class Connection(Sender):
                 self._refuse(
                     stream,
                     ErrorCode.FLOW_CONTROL_ERROR,
-                    "the flow-control window exceeds its maximum",
+                    "the HTTP/2 flow-control window exceeds its maximum",
                 )
             elif stream.queued and stream.sends > 0:
                 self._ready[number] = stream
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR,
+                "received a frame for an HTTP/2 stream that was never opened",
+            )
         self._mind_odd()  # Sending DATA earns credit for these: see `_send_frame`.
 
     def _take_settings(self, flags: int, number: int, payload: bytes) -> None:
         if number:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "SETTINGS with a nonzero stream ID")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR, "an HTTP/2 SETTINGS frame has a nonzero stream ID"
+            )
         if len(payload) % 6 or (flags & ACK and payload):
-            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS has an invalid length")
+            raise BreachError(
+                ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 SETTINGS frame has an invalid length"
+            )
         if flags & ACK:
             self._mind_odd()
             self._events.append(SettingsAcknowledged())
@@ -466,28 +485,30 @@ class Connection(Sender):
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > WINDOW_MAX:
                 raise BreachError(
-                    ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                    ErrorCode.FLOW_CONTROL_ERROR,
+                    "the HTTP/2 flow-control window exceeds its maximum",
                 )
             more, self._first_sends = value - self._first_sends, value
             for stream in tuple(self.streams.values()):
                 stream.sends += more
                 if stream.sends > WINDOW_MAX:
                     raise BreachError(
-                        ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                        ErrorCode.FLOW_CONTROL_ERROR,
+                        "the HTTP/2 flow-control window exceeds its maximum",
                     )
                 if stream.queued and stream.sends > 0:
                     self._ready[stream.id] = stream
         elif (key == Setting.ENABLE_PUSH and value > 1) or (
             key == Setting.MAX_FRAME_SIZE and not FRAME_BYTES_MAX <= value < 2**24
         ):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid SETTINGS value")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 SETTINGS value")
 
     def _acknowledge(self, kind: int, payload: bytes) -> None:
         self._acks += 1
         if self._acks > ACKNOWLEDGEMENTS_MAX:
             raise BreachError(
                 ErrorCode.ENHANCE_YOUR_CALM,
-                "the peer is not reading the acknowledgements of its frames",
+                "the HTTP/2 peer is not reading the acknowledgements of its frames",
             )
         self._frame(kind, ACK, 0, payload)
 
@@ -497,7 +518,9 @@ class Connection(Sender):
                 raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
             self._turn_away_or_refuse(number, ErrorCode.FRAME_SIZE_ERROR)
         elif (kind in (PRIORITY, RESET)) is not (number != 0) or kind == PUSH:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the HTTP/2 frame type is not allowed here")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR, "the HTTP/2 frame type is not allowed on this stream"
+            )
         elif kind == PING:
             if not flags & ACK:
                 self._events.append(PingReceived())
@@ -514,9 +537,9 @@ class Connection(Sender):
     def _turn_away_or_refuse(self, number: int, code: int) -> None:
         """Handle an invalid PRIORITY frame. On an idle stream it is a connection error."""
         if (stream := self.streams.get(number)) is not None:
-            self._refuse(stream, code, "invalid stream priority")
+            self._refuse(stream, code, "invalid HTTP/2 stream priority")
         elif self._is_idle(number):
-            raise BreachError(code, "invalid stream priority")
+            raise BreachError(code, "invalid HTTP/2 stream priority")
 
     def _take_reset(self, number: int, code: int) -> None:
         stream = self.streams.get(number)
@@ -524,7 +547,10 @@ class Connection(Sender):
             stream.whole = True
             self._close(stream, code or (0 if stream.ended else ErrorCode.CANCEL))
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR,
+                "received a frame for an HTTP/2 stream that was never opened",
+            )
         else:
             self._mind_odd()
 
@@ -558,5 +584,5 @@ class Connection(Sender):
 
 def _unpadded(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise BreachError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than the frame")
+        raise BreachError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame")
     return payload[1 : len(payload) - payload[0]]

@@ -149,7 +149,7 @@ class Decoder:
         try:
             return self._read(block)
         except IndexError:
-            raise HpackError("truncated header field") from None
+            raise HpackError("truncated HTTP/2 header field") from None
 
     def feed(self, fragment: bytes) -> None:
         """
@@ -177,9 +177,9 @@ class Decoder:
     def _finish(self, fragment: bytes) -> tuple[Field, ...] | None:
         self.feed(fragment)
         state, self._open = self._open, None
-        assert state is not None, "`feed` opens a block"
+        assert state is not None, "internal error: no HTTP/2 header block is open"
         if state.rest or state.skip or state.expects != _FIELD:
-            raise HpackError("truncated header field")
+            raise HpackError("truncated HTTP/2 header field")
         return None if state.fields is None else tuple(state.fields)
 
     def _begin_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
@@ -202,7 +202,7 @@ class Decoder:
         state.work += 1
         state.entries += 1
         if state.work > WORK_MAX or state.entries > self._entries_max:
-            raise HpackError("the header block has too many fields")
+            raise HpackError("the HTTP/2 header block has too many fields")
         return at
 
     def _continue_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
@@ -260,7 +260,7 @@ class Decoder:
                 fields.append(field)
                 again = again and octet < 0x40
         if at > end:
-            raise HpackError("a string is longer than its header block")
+            raise HpackError("a string is longer than its HTTP/2 header block")
         found = None if self._is_too_much(fields, end) else tuple(fields)
         if again and end <= REPEATED_BYTES_MAX:
             self._block, self.repeated = block, found
@@ -350,7 +350,7 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
         return block[at:end], end
     text = huffman.decode(block[at:end])
     if text is None:
-        raise HpackError("invalid Huffman encoding")
+        raise HpackError("invalid Huffman encoding in an HTTP/2 header")
     return text, end
 
 

@@ -130,7 +130,7 @@ class Sender:
         Raises EngineError if the connection is closed or shutting down.
         """
         if self._leaves or self._closed:
-            raise EngineError("no more streams can be opened")
+            raise EngineError("cannot open a stream: the HTTP/2 connection is closing")
         number = self._next
         self._next += 2
         stream = Stream(number, self._first_sends, whole=False)
@@ -232,7 +232,7 @@ class Sender:
     def _writable(self, number: int) -> Stream:
         stream = self.streams.get(number)
         if stream is None or stream.ends or self._closed:
-            raise EngineError("the stream has ended")
+            raise EngineError("the HTTP/2 stream has ended")
         return stream
 
     def _send_head(self, stream: Stream, fields: Iterable[Field], *, ends: bool) -> None:
@@ -365,7 +365,7 @@ class Sender:
 
     def _say_goodbye(self, last: int, code: int, why: str = "") -> None:
         if self._closed:
-            raise EngineError("the connection has ended")
+            raise EngineError("the HTTP/2 connection has ended")
         last = min(last, self._last_taken)  # The last stream ID must not increase (RFC 9113 6.8).
         self._frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + why.encode())
 

@@ -120,7 +120,7 @@ def unseal(fd: int) -> bytes:
     offset = 0
     while offset < size:
         piece = os.pread(fd, size - offset, offset)
-        assert piece, "a sealed memory does not shrink"
+        assert piece, "internal error: shared memory ended during a read"
         pieces.append(piece)
         offset += len(piece)
     return b"".join(pieces)
@@ -161,9 +161,8 @@ class Channel:
         data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
         if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
             raise OurError(
-                f"the internal {kind!r} message is too large: {len(data)} bytes and "
-                f"{len(fds)} file "
-                "descriptors"
+                f"internal error: the {kind!r} message between Accord's processes is too large: "
+                f"{len(data)} bytes and {len(fds)} file descriptors"
             )
         try:
             if not self._waiting and self._push(data, fds):
@@ -232,7 +231,7 @@ class Channel:
                 self._end()
                 return
             assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), (
-                "the sender must respect the size limits"
+                "internal error: a message between processes is too large"
             )
             self._on_message(json.loads(data), fds)
 
@@ -289,8 +288,8 @@ class Frame:
         length = _FRAME.size - 4 + len(head) + len(self.body)
         if length > FRAME_BYTES_MAX:
             raise OurError(
-                f"the {self.kind!r} frame is too large ({length} bytes) to pass between "
-                "Accord's processes"
+                f"internal error: the {self.kind!r} message is too large ({length} bytes) to pass "
+                "between Accord's processes"
             )
         return b"".join((_FRAME.pack(length, len(head)), head, self.body))
 
@@ -310,8 +309,8 @@ class Framer:
             length, head_length = _FRAME.unpack_from(buffer, start)
             if length > FRAME_BYTES_MAX or head_length > length:
                 raise OurError(
-                    "malformed message between Accord's processes: invalid frame length "
-                    f"of {length} bytes"
+                    "internal error: malformed message between Accord's processes: invalid frame "
+                    f"length of {length} bytes"
                 )
             end = start + 4 + length
             if len(buffer) < end:

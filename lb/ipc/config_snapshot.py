@@ -332,21 +332,28 @@ def pack(edition: Edition) -> bytes:
 def unpack(data: bytes) -> Edition:
     """Deserialise the output of `pack`. Raise FormatError if it cannot be read."""
     if len(data) < PREFACE.size:
-        raise FormatError(f"the config snapshot is truncated ({len(data)} bytes)")
+        raise FormatError(
+            f"internal error: the config sent to a worker process is truncated ({len(data)} bytes)"
+        )
     magic, number, table_bytes = PREFACE.unpack_from(data)
     if magic != MAGIC:
-        raise FormatError("the data is not a config snapshot")
+        raise FormatError("internal error: the data sent to a worker process is not a config")
     if number not in READABLE:
         raise FormatError(
-            f"the config snapshot has format {number}, but this version reads format {FORMAT}"
+            f"the config sent to a worker process has format {number}, but this version reads "
+            f"format {FORMAT}"
         )
     start = PREFACE.size + table_bytes
     try:
         table = orjson.loads(data[PREFACE.size : start])
     except orjson.JSONDecodeError as error:
-        raise FormatError("the config snapshot's section table is corrupt") from error
+        raise FormatError(
+            "internal error: the config sent to a worker process has a corrupt section table"
+        ) from error
     if len(data) != start + sum(length for _, length in table["parts"]):
-        raise FormatError("the config snapshot's sections are truncated")
+        raise FormatError(
+            "internal error: sections of the config sent to a worker process are truncated"
+        )
     parts = {}
     for name, length in table["parts"]:
         parts[name] = data[start : start + length]
@@ -511,7 +518,8 @@ class Assembly:
         changed, self._changed = self._changed, set()
         if CONFIG not in self._parts or VERDICTS not in self._parts:
             raise OurError(
-                f"config snapshot {number} was committed before it was complete; this is a bug"
+                f"internal error: a worker process was told to apply config {number} before it "
+                "had received all of it"
             )
         self.number = number
         return EditionChange(

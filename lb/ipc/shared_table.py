@@ -56,8 +56,10 @@ def create(places: int = PLACES_MAX) -> int:
 
     `places` is the number of slots. It must be a power of two, and at least eight.
     """
-    assert places >= _IN_BUCKET, "a table must have at least one bucket"
-    assert places & (places - 1) == 0, "a digest's low bits choose the bucket"
+    assert places >= _IN_BUCKET, "internal error: a shared memory table has no buckets"
+    assert places & (places - 1) == 0, (
+        "internal error: the shared table's size is not a power of two"
+    )
     descriptor = memory_file("lb-tables")
     os.ftruncate(descriptor, _FIRST + places * _PLACE.size)
     # Without the seal, truncating the file would kill workers with SIGBUS.
@@ -81,11 +83,14 @@ class SharedTables:
         size = len(self._view)
         if size < _FIRST:
             raise ValueError(
-                "the memory that workers share for plugin tables is too short to hold a table"
+                "internal error: the memory that workers share for plugin tables is too short to "
+                "hold a table"
             )
         magic, places, self._salt = _HEADER.unpack_from(self._view)
         if magic != MAGIC or size != _FIRST + places * _PLACE.size or places & (places - 1):
-            raise ValueError("the shared table has an unsupported format")
+            raise ValueError(
+                "the plugin table in the workers' shared memory has an unsupported format"
+            )
         self._buckets = places // _IN_BUCKET
 
     def close(self) -> None:

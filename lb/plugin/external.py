@@ -168,7 +168,10 @@ def claim_as_field(value: object) -> str | None:
         text = json.dumps(value, separators=(",", ":"))
     text = text.encode("utf-8", "replace").decode("latin-1")
     if not can_be_field("x", text) or len(text) > CLAIM_CHARS_MAX:
-        raise ValueError("a claim cannot be passed to the backend in a header")
+        raise ValueError(
+            "a token claim cannot be passed to the backend in a header: its value is too long or "
+            "has a forbidden character"
+        )
     return text
 
 

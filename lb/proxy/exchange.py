@@ -261,7 +261,7 @@ class Exchange(RunningExchange):
             now: Monotonic time, or 0 for the request's arrival time. Pass it if the request has
                 been delayed, so that the delay is not attributed to a backend.
         """
-        assert self.upstream is not None, "without an upstream there is only `answer`"
+        assert self.upstream is not None, "internal error: the route has no upstream"
         upstream = self._upstream = self.upstream
         upstream.active += 1
         self._counted = True
@@ -321,7 +321,7 @@ class Exchange(RunningExchange):
     def forward_request_data(self, payload: Octets, *, whole: bool) -> None:
         """Forward request body data, or buffer it until a backend connection is available."""
         body, limit = self._body, self._route.body_max
-        assert body is not None, "the request headers must announce it"
+        assert body is not None, "internal error: unexpected request body"
         if limit is not None and self.bytes_in > limit:
             self._refuse_body(limit)
             return
@@ -348,8 +348,8 @@ class Exchange(RunningExchange):
 
     def request_passed(self, octets: int, untaken: bytes, *, whole: bool) -> None:
         body, backend = self._body, self._backend
-        assert body is not None, "the request must have a body"
-        assert backend is not None, "see bare_backend"
+        assert body is not None, "internal error: unexpected request body"
+        assert backend is not None, "internal error: the request has no backend connection"
         self.bytes_in += octets
         body.passed(octets, whole=whole)
         backend.send(untaken, body)
@@ -525,7 +525,7 @@ class Exchange(RunningExchange):
 
     def _send(self, connection: Backend, now: float) -> None:
         upstream, endpoint = self._upstream, self._endpoint
-        assert endpoint is not None, "a backend connection must have an endpoint"
+        assert endpoint is not None, "internal error: no backend was selected"
         self._backend = connection
         self._step = _SENT
         self._written = True
@@ -704,7 +704,7 @@ class Exchange(RunningExchange):
     # Protocol upgrade: after a requested 101 response, bytes are tunnelled in both directions.
 
     def switched(self, head: ResponseHead, payload: bytes, now: float) -> None:
-        assert self._backend is not None, "a response must have been received"
+        assert self._backend is not None, "internal error: no response was received"
         self._step = _RESPONDING
         self.status = self.verdict = head.status
         self.first_byte_s = now - self._try_started
@@ -744,7 +744,7 @@ class Exchange(RunningExchange):
 
     def fail_try(self, failure: Failure, detail: str) -> None:
         endpoint = self._endpoint
-        assert endpoint is not None, "an attempt must have an endpoint"
+        assert endpoint is not None, "internal error: no backend was selected"
         now = monotonic()
         if self.left:  # The client's half-close caused this, so the backend is not at fault.
             self.status = self.status or 499
@@ -847,8 +847,8 @@ class Exchange(RunningExchange):
         the request's If-Range. The latter is retried as a request for the whole resource.
         """
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
-        assert endpoint is not None, "a response must have been received"
-        assert backend is not None, "a response must have been received"
+        assert endpoint is not None, "internal error: no response was received"
+        assert backend is not None, "internal error: no response was received"
         outgoing = self._outgoing
         parts = self.verdict == 206 and is_of_another(outgoing.fields.kept, head.fields.kept)
         if not parts and self.verdict not in upstream.passed_over:
@@ -1001,7 +1001,7 @@ class Exchange(RunningExchange):
 
     def keep_login(self, connection: Backend, now: float) -> None:
         upstream, endpoint, client = self._upstream, self._endpoint, self._client
-        assert endpoint is not None, "a backend connection must have an endpoint"
+        assert endpoint is not None, "internal error: no backend was selected"
         if client.logins is None:
             client.logins = Logins()
         client.logins.keep(upstream, endpoint, connection, now)
@@ -1023,7 +1023,7 @@ class Exchange(RunningExchange):
     def _finish(self, end: str, now: float, *, cut: bool = False) -> None:
         """Count and log the request, and notify the client side. `cut` aborts the response."""
         if self._step is _DONE:
-            raise OurError("the request was finished twice")
+            raise OurError("internal error: the request was finished twice")
         hooks = self.hooks
         if hooks is not None:
             hooks.ending()

@@ -208,7 +208,9 @@ class Worker:
 
     async def _take_sockets(self, message: Message, fds: list[int]) -> None:
         for (address, slot), fd in zip(message["open"], fds, strict=True):
-            assert (address, slot) not in self._held, "the supervisor gives each once"
+            assert (address, slot) not in self._held, (
+                "internal error: a worker got the same socket twice"
+            )
             self._held[address, slot] = socket.socket(fileno=fd)
 
     async def _give_back(self, message: Message, _: list[int]) -> None:
@@ -282,7 +284,7 @@ class Worker:
     def _take_frame(self, stream: FrameStream, frame: Frame) -> None:
         if stream is not self._stream:
             return  # The frame is from a controller that has been replaced.
-        assert len(self._frames) < FRAMES_MAX, "a publisher waits until we are live"
+        assert len(self._frames) < FRAMES_MAX, "internal error: too many config updates are queued"
         self._frames.append(frame)
         if len(self._frames) == 1:
             self._loop.call_soon(self._next_frame)
@@ -315,36 +317,32 @@ class Worker:
             case "commit":
                 self._install(self._assembly.commit(frame.fields["number"]))
             case "cut":
-                assert self._server is not None, (
-                    "the controller must send its welcome message first"
-                )
+                assert self._server is not None, "internal error: the worker is not initialized"
                 self._server.config.cut(**frame.fields)
             case "exchanges" | "clients":
-                assert self._server is not None, (
-                    "the controller must send its welcome message first"
-                )
-                assert self._stream is not None, "the request arrived over a controller link"
+                assert self._server is not None, "internal error: the worker is not initialized"
+                assert self._stream is not None, "internal error: the worker has no controller link"
                 config, id_ = self._server.config, frame.fields.get("id")
                 told = config.clients() if id_ is None else config.exchanges(id_)
                 self._stream.send("told", told, number=frame.fields["number"])
             case "kept":
-                assert self._server is not None, (
-                    "the controller must send its welcome message first"
-                )
-                assert self._stream is not None, "the request arrived over a controller link"
+                assert self._server is not None, "internal error: the worker is not initialized"
+                assert self._stream is not None, "internal error: the worker has no controller link"
                 number = frame.fields.pop("number")
                 kept = self._server.config.cache.told(self._slot, self._loop.time(), **frame.fields)
                 self._stream.send("told", kept, number=number)
             case "purge":
-                assert self._server is not None, (
-                    "the controller must send its welcome message first"
-                )
-                assert self._stream is not None, "the request arrived over a controller link"
+                assert self._server is not None, "internal error: the worker is not initialized"
+                assert self._stream is not None, "internal error: the worker has no controller link"
                 scopes = frame.fields["scopes"]
                 self._server.config.purges.add(Scope(*each) for each in scopes)
                 self._stream.send("told", b"[{}]", number=frame.fields["number"])
             case kind:
-                log.error("the controller sent an unknown message type %r", kind)
+                log.error(
+                    "internal error: the controller process sent an unknown message type %r to a "
+                    "worker",
+                    kind,
+                )
 
     def _install(self, change: EditionChange) -> None:
         """Apply a snapshot. Removed addresses stay open until the supervisor says to close them."""
@@ -352,7 +350,7 @@ class Worker:
             self._wanted = frozenset(
                 address for listener in change.plans.listeners for address in listener.addresses
             )
-        assert self._server is not None, "a config snapshot never precedes the welcome"
+        assert self._server is not None, "internal error: the worker is not initialized"
         self._server.config.install(
             change.plans,
             change.upstreams,

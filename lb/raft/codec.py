@@ -97,7 +97,8 @@ def decode(data: bytes) -> Message:
     """Parse a message. Raise `BadMessageError` if it is malformed or too large."""
     if len(data) > MESSAGE_BYTES_MAX:
         raise BadMessageError(
-            f"the message has {len(data)} bytes, more than the limit of {MESSAGE_BYTES_MAX}"
+            f"the Raft message from a cluster member has {len(data)} bytes, more than the limit "
+            f"of {MESSAGE_BYTES_MAX}"
         )
     return _Reader(data).message()
 
@@ -190,4 +191,4 @@ class _Reader:
 def refuse(wrong: bool, why: str) -> None:
     """Raise `BadMessageError` with the reason `why` if `wrong` is true."""
     if wrong:
-        raise BadMessageError(f"invalid consensus message: {why}")
+        raise BadMessageError(f"invalid Raft message from a cluster member: {why}")

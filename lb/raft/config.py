@@ -31,7 +31,7 @@ class Config:
     election: ElectionRule = "raft"  # the election algorithm; see the `election` module
 
     def __post_init__(self) -> None:
-        assert self.id > 0, "member ID 0 is reserved"
+        assert self.id > 0, "internal error: Raft member ID 0 is reserved"
         assert 0 < self.heartbeat_ticks < self.election_ticks, (
-            "the heartbeat interval must be below the election timeout"
+            "internal error: the Raft heartbeat interval must be below the election timeout"
         )

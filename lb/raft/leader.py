@@ -121,9 +121,11 @@ class Leadership:
         """
         entry_bytes = len(data)
         if self.transferee:
-            raise Deferred("a leadership transfer is in progress", "try again in a moment")
+            raise Deferred("a cluster leadership transfer is in progress", "try again in a moment")
         if self._ledger.id not in self._ledger.members.in_force.members:
-            raise Deferred("this leader is being removed from the cluster", "try again in a moment")
+            raise Deferred(
+                "the current leader is being removed from the cluster", "try again in a moment"
+            )
         room = self._config.uncommitted_bytes_max - self._uncommitted_bytes
         if self._uncommitted and entry_bytes > room:
             raise Dropped(
@@ -145,25 +147,29 @@ class Leadership:
         data = change.encode()
         after = conf_after(members.in_force, data)
         if self.transferee:
-            raise Dropped("a leadership transfer is in progress", "try again in a moment")
+            raise Dropped("a cluster leadership transfer is in progress", "try again in a moment")
         if not self.owns_commit:
             raise Dropped(
-                "the leader was just elected and has not committed an entry yet",
+                "the cluster leader was just elected and cannot change the members yet",
                 "try again in a moment",
             )
         if members.changed_at > ledger.commit:
-            raise Dropped("another membership change is in progress", "try again when it is done")
+            raise Dropped(
+                "another cluster membership change is in progress", "try again when it is done"
+            )
         if change.what is MemberChange.PROMOTE and not self._keeps_up(change.member):
             raise Dropped(
-                f"learner {change.member} has not caught up",
-                "try again when the learner has caught up",
+                f"member {change.member} cannot vote yet: it has not caught up with the cluster's "
+                "Raft log",
+                "try again when that member has caught up",
             )
         voters = after.voters - {ledger.id}
         heard = sum(voter in self.peers and self._hears(self.peers[voter]) for voter in voters)
         if heard + (ledger.id in after.voters) < size(after.voters):
             raise Dropped(
-                "too few of the remaining voters are reachable",
-                "restore the unreachable voters first",
+                "the cluster would lose its quorum: too few of the remaining voting members are "
+                "reachable",
+                "restore the unreachable members first",
             )
         index = self._append(EntryKind.CONF, data)
         self._meet_members()
@@ -283,7 +289,9 @@ class Leadership:
     def _begin_snapshot(self, peer: int, progress: Progress) -> None:
         """Start sending a snapshot, unless the peer is unresponsive."""
         snapshot = self._ledger.log.snapshot
-        assert snapshot.meta.index >= self._ledger.log.first - 1, "the log leads on from it"
+        assert snapshot.meta.index >= self._ledger.log.first - 1, (
+            "internal error: the Raft log has a gap after its snapshot"
+        )
         if self._hears(progress):
             progress.become_snapshot(snapshot, self._ledger.ticks)
             self._send_chunk(peer, progress)
@@ -519,11 +527,13 @@ class Leadership:
     def check(self) -> None:
         """Assert the leader's invariants."""
         ledger = self._ledger
-        assert ledger.log.last >= self.noop_index, "a leader's log only grows"
+        assert ledger.log.last >= self.noop_index, "internal error: the Raft leader's log shrank"
         assert ledger.log.last_term == ledger.term
         assert ledger.log.restoring is None
         members = ledger.members.in_force.members - {ledger.id}
-        assert len(self.peers) == len(members), "a leader tracks exactly the current members"
+        assert len(self.peers) == len(members), (
+            "internal error: the Raft leader's member list is stale"
+        )
         assert self._uncommitted_bytes >= 0
         assert self.transferee == NOBODY or self.transferee in self.peers
         for progress in self.peers.values():

@@ -99,14 +99,16 @@ class Log:
         """
         place = index - self._tail_first
         if place >= len(self._tail):
-            raise Unavailable(f"Raft log entry {index} does not exist yet")
+            raise Unavailable(f"internal error: Raft log entry {index} does not exist yet")
         if place >= 0:
             return self._tail[place].term
         if self.restoring is None:
             return self._view.term(index)
         if index == self.restoring.meta.index:
             return self.restoring.meta.term
-        raise Compacted(f"Raft log entry {index} is in a snapshot and no longer in the log")
+        raise Compacted(
+            f"Raft log entry {index} is no longer available: old entries were compacted"
+        )
 
     def matches(self, index: int, term: int) -> bool:
         """Whether the log has this entry. If so, all earlier ones match too (Log Matching)."""
@@ -134,7 +136,9 @@ class Log:
         if place >= 0:
             return within(self._tail[place : hi - self._tail_first], max_bytes)
         if self.restoring is not None:
-            raise Compacted(f"Raft log entry {lo} is in a snapshot and no longer in the log")
+            raise Compacted(
+                f"Raft log entry {lo} is no longer available: old entries were compacted"
+            )
         below = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
         if lo + len(below) < self._tail_first or hi <= self._tail_first:
             return below
@@ -159,7 +163,7 @@ class Log:
 
     def append(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
-            assert entry.index == self.last + 1, "a log has no gaps"
+            assert entry.index == self.last + 1, "internal error: the Raft log has a gap"
             self._tail.append(entry)
 
     def cut(self, index: int) -> None:
@@ -174,7 +178,7 @@ class Log:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot."""
-        assert self.restoring is None, "one at a time"
+        assert self.restoring is None, "internal error: already restoring a Raft snapshot"
         self.restoring = snapshot
         self._tail.clear()
         self._tail_first = snapshot.meta.index + 1
@@ -226,7 +230,7 @@ class MemoryLog:
         self._entries: list[Entry] = []
         self.append(entries)
         assert self._base_index <= meta.index <= self.last, (
-            "the log must continue from the snapshot"
+            "internal error: the Raft log has a gap after its snapshot"
         )
 
     @property
@@ -270,7 +274,7 @@ class MemoryLog:
     def save(self, persist: Persist, install: Snapshot | None = None) -> None:
         """Apply a write that has become durable. Call this before `Node.persisted`."""
         if persist.snapshot is not None:
-            assert install is not None, "a snapshot comes with its state"
+            assert install is not None, "internal error: a Raft snapshot has no data"
             assert install.meta == persist.snapshot
             self._snapshot = install
             self._base_index, self._base_term = install.meta.index, install.meta.term
@@ -281,7 +285,7 @@ class MemoryLog:
         """Write entries, first truncating any existing entries at or after their index."""
         for entry in entries:
             place = entry.index - self._base_index - 1
-            assert 0 <= place <= len(self._entries), "a log has no gaps"
+            assert 0 <= place <= len(self._entries), "internal error: the Raft log has a gap"
             if place < len(self._entries):
                 del self._entries[place:]
             self._entries.append(entry)
@@ -289,13 +293,17 @@ class MemoryLog:
     def put_snapshot(self, snapshot: Snapshot) -> None:
         """Store a snapshot that this member took locally, once it is durable."""
         meta = snapshot.meta
-        assert meta.index > self._snapshot.meta.index, "a snapshot never goes back"
+        assert meta.index > self._snapshot.meta.index, (
+            "internal error: the new Raft snapshot is not newer"
+        )
         assert self.term(meta.index) == meta.term
         self._snapshot = snapshot
 
     def compact(self, index: int) -> None:
         """Discard entries up to `index`, which the snapshot must cover. See `Node.compact`."""
-        assert index <= self._snapshot.meta.index, "only entries in a snapshot can be compacted"
+        assert index <= self._snapshot.meta.index, (
+            "internal error: only entries in a snapshot can be compacted"
+        )
         if index > self._base_index:
             term = self.term(index)
             del self._entries[: index - self._base_index]
@@ -303,9 +311,11 @@ class MemoryLog:
 
     def _place(self, index: int) -> int:
         if index <= self._base_index:
-            raise Compacted(f"Raft log entry {index} is in a snapshot and no longer in the log")
+            raise Compacted(
+                f"Raft log entry {index} is no longer available: old entries were compacted"
+            )
         if index > self.last:
-            raise Unavailable(f"Raft log entry {index} does not exist yet")
+            raise Unavailable(f"internal error: Raft log entry {index} does not exist yet")
         return index - self._base_index - 1
 
 

@@ -50,10 +50,10 @@ class BadChangeError(ValueError):
 def decode_change(data: bytes) -> ConfChange:
     """Parse the result of `ConfChange.encode`. Raise `BadChangeError` if it is malformed."""
     if not _HEAD.size <= len(data) <= _HEAD.size + CONTEXT_BYTES_MAX:
-        raise BadChangeError("the membership change has an invalid length")
+        raise BadChangeError("a cluster membership change in the Raft log has an invalid length")
     form, what, member = _HEAD.unpack_from(data)
     if form != _FORM or what not in set(MemberChange) or member == NOBODY:
-        raise BadChangeError("the Raft log entry is not a membership change")
+        raise BadChangeError("the Raft log entry is not a cluster membership change")
     return ConfChange(MemberChange(what), member, data[_HEAD.size :])
 
 
@@ -64,21 +64,24 @@ def conf_after(conf: ConfState, data: bytes) -> ConfState:
     match change.what:
         case MemberChange.ADD_LEARNER:
             if member <= conf.members:
-                raise BadChangeError(f"{change.member} is already a member")
+                raise BadChangeError(f"ID {change.member} is already a member of the cluster")
             after = ConfState(conf.voters, conf.learners | member)
         case MemberChange.PROMOTE:
             if not member <= conf.learners:
-                raise BadChangeError(f"{change.member} is not a learner")
+                raise BadChangeError(
+                    f"cannot promote member {change.member}: it is not a learner (a non-voting "
+                    "member)"
+                )
             after = ConfState(conf.voters | member, conf.learners - member)
         case _:
             if not member <= conf.members:
-                raise BadChangeError(f"{change.member} is not a member")
+                raise BadChangeError(f"ID {change.member} is not a member of the cluster")
             after = ConfState(conf.voters - member, conf.learners - member)
     if not after.voters:
-        raise BadChangeError("a cluster needs at least one voter")
+        raise BadChangeError("a cluster needs at least one voting member")
     if len(after.voters) > VOTERS_MAX or len(after.learners) > LEARNERS_MAX:
         raise BadChangeError(
-            f"a cluster can have at most {VOTERS_MAX} voters and {LEARNERS_MAX} learners"
+            f"a cluster can have at most {VOTERS_MAX} voting and {LEARNERS_MAX} non-voting members"
         )
     return after
 
@@ -106,7 +109,9 @@ class Members:
         for changed_at, conf in reversed(self._steps):
             if changed_at <= index:
                 return conf
-        raise AssertionError(f"the membership at Raft log entry {index} was compacted")
+        raise AssertionError(
+            f"internal error: the member list at Raft log entry {index} is no longer stored"
+        )
 
     def may_campaign(self, member: int, commit: int) -> bool:
         """
@@ -143,7 +148,7 @@ class Members:
         """Undo the changes at or after `index`, where the log was truncated."""
         while len(self._steps) > 1 and self._steps[-1][0] >= index:
             self._steps.pop()
-        assert self._steps[-1][0] < index, "a committed entry must not be truncated"
+        assert self._steps[-1][0] < index, "internal error: removing a committed Raft entry"
 
     def restart(self, index: int, conf: ConfState) -> None:
         """Reset the history to the configuration of a snapshot."""

@@ -200,7 +200,7 @@ class Node:
 
     def applied(self, index: int) -> None:
         """Report that the state machine has applied all entries up to `index`."""
-        assert index <= self._handed_to_apply, "applied before it was handed out"
+        assert index <= self._handed_to_apply, "internal error: a Raft entry was applied too early"
         self.applied_index = max(self.applied_index, index)
         self.check()
 
@@ -327,7 +327,7 @@ class Node:
         install = ledger.log.restoring if persist and persist.snapshot else None
         apply = self._hand_out_to_apply()
         if install is not None:
-            assert not apply, "nothing is applied past a snapshot before the snapshot"
+            assert not apply, "internal error: Raft entries were applied before their snapshot"
             self._handed_to_apply = install.meta.index
         placed, reads, dropped = self._calls.take(self.applied_index)
         soft = SoftState(self.role, self.leader)
@@ -502,7 +502,7 @@ class Node:
 
     def become_leader(self) -> None:
         """Become leader and append a no-op entry for the new term."""
-        assert self.role is Role.CANDIDATE, "only an elected candidate can become the leader"
+        assert self.role is Role.CANDIDATE, "internal error: a non-candidate became the Raft leader"
         self._enter(Role.LEADER, self.id)
         self._following.forget_pieces()
         self._leading = Leadership(self.ledger, self.config, self._calls)
@@ -624,7 +624,7 @@ class Node:
         assert (self._leading is not None) is (self.role is Role.LEADER)
         if self._leading is not None:
             assert self.leader == self.id
-            assert self.vote == self.id, "a leader must have voted for itself"
+            assert self.vote == self.id, "internal error: the Raft leader did not vote for itself"
             self._leading.check()
         elif self.role in CANDIDATES:
             assert self.leader == NOBODY

@@ -170,7 +170,7 @@ class Outbox:
 
     def acknowledge(self, seq: int) -> Sure:
         """Record that all writes up to `seq` are durable, and return what they covered."""
-        assert seq <= self._seq, "acknowledged before it was handed out"
+        assert seq <= self._seq, "internal error: an unknown Raft write was acknowledged"
         last = None
         restored = False
         while self._writes and self._writes[0].seq <= seq:

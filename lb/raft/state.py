@@ -77,7 +77,9 @@ class Ledger:
         self.outbox = Outbox(hard, writes_max)
         self.ticks = 0
         self.passed_over: Counter[PassedOver] = Counter()
-        assert meta.index <= self.commit <= self.log.last, "what was committed is on the disk"
+        assert meta.index <= self.commit <= self.log.last, (
+            "internal error: committed Raft entries are not on disk"
+        )
         self.members.append(view.entries(meta.index + 1, view.last + 1, 1 << 62))
 
     @property
@@ -107,7 +109,7 @@ class Ledger:
 
     def give_vote(self, to: int) -> None:
         """Record our vote. A member votes for at most one candidate per term."""
-        assert self.vote in (NOBODY, to), "a member votes only once per term"
+        assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"
         self.vote = to
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -117,14 +119,16 @@ class Ledger:
 
     def overwrite_from(self, index: int) -> None:
         """Truncate the log from `index` onwards, because it conflicts with a later leader's log."""
-        assert index > self.commit, "what is committed is never taken back"
+        assert index > self.commit, "internal error: overwriting a committed Raft entry"
         self.log.cut(index)
         self.members.cut(index)
         self.outbox.cut(index)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the log and the membership with a snapshot."""
-        assert snapshot.meta.index > self.commit, "a snapshot never takes us back"
+        assert snapshot.meta.index > self.commit, (
+            "internal error: restoring an outdated Raft snapshot"
+        )
         self.log.restore(snapshot)
         self.members.restart(snapshot.meta.index, snapshot.meta.conf)
         self.outbox.restart()
@@ -133,7 +137,7 @@ class Ledger:
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index`. A lower value is ignored."""
         if index > self.commit:
-            assert index <= self.log.last, "only what is in the log can be committed"
+            assert index <= self.log.last, "internal error: committing a missing Raft entry"
             self.commit = index
 
     def acknowledge(self, seq: int) -> None:
@@ -147,9 +151,15 @@ class Ledger:
     def check(self) -> None:
         """Assert the invariants."""
         log = self.log
-        assert log.first - 1 <= self.commit <= log.last, "commit is in the log"
+        assert log.first - 1 <= self.commit <= log.last, (
+            "internal error: the commit index is outside the Raft log"
+        )
         assert log.stable <= log.last
-        assert log.last_term <= self.term, "no entry can have a future term"
-        assert self.outbox.sure.term <= self.term, "the disk is never ahead"
-        assert self.members.changed_at <= log.last, "the current members must match the log"
+        assert log.last_term <= self.term, "internal error: a Raft entry has a future term"
+        assert self.outbox.sure.term <= self.term, (
+            "internal error: the Raft term on disk is ahead of memory"
+        )
+        assert self.members.changed_at <= log.last, (
+            "internal error: the member list differs from the Raft log"
+        )
         assert log.snapshot_index <= self.commit

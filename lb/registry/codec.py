@@ -47,7 +47,9 @@ def decode_command(data: bytes) -> Command:
     try:
         return command_from_plain(_DECODE(_text_of(data).decode()))
     except KeyError as error:
-        raise UnknownCommandError(f"missing or unexpected field {error}") from error
+        raise UnknownCommandError(
+            f"a cluster state change has a missing or unexpected field {error}"
+        ) from error
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise UnknownCommandError(str(error)) from error
 
@@ -60,7 +62,7 @@ def unpack(data: bytes, most: int) -> bytes:
     except zlib.error as error:
         raise ValueError(str(error)) from None
     if not unpacker.eof or unpacker.unused_data:
-        raise ValueError(f"the data is truncated or longer than {most} bytes")
+        raise ValueError(f"the compressed cluster data is truncated or longer than {most} bytes")
     return unpacked
 
 
@@ -69,5 +71,7 @@ def _text_of(data: bytes) -> bytes:
     if form == bytes([JSON]):
         return body
     if form != bytes([PACKED]):
-        raise UnknownCommandError(f"unsupported format {form.hex() or '(empty)'}")
+        raise UnknownCommandError(
+            f"a cluster state change has the unsupported format {form.hex() or '(empty)'}"
+        )
     return unpack(body, COMMAND_BYTES_MAX)

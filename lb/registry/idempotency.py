@@ -84,7 +84,7 @@ class Answers(Mapping[str, RecordedAnswer]):
 
     def with_answer(self, key: str, answer: RecordedAnswer) -> Answers:
         """Return a version with a result added under a new key, evicting the oldest if full."""
-        assert key not in self, "a key has only one recorded response"
+        assert key not in self, "internal error: an idempotency key was recorded twice"
         row, start, end = self._row, self._start, self._end
         if end < len(row.items) or start > UNUSED_MAX:
             # A later version has already appended to the list, or it has too many evicted results.

@@ -191,7 +191,7 @@ def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[R
 def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Registry, Reply]:
     """Activate the rollout and apply its backends. Raise `JudgedError` if that is not possible."""
     says = rollout.says
-    assert says is not None, "without them its offerer has not voted"
+    assert says is not None, "internal error: the rollout's proposer has not voted"
     digest = says.digest()
     if others := [name for name, vote in rollout.votes.items() if vote and vote.digest != digest]:
         raise JudgedError(

@@ -151,7 +151,8 @@ def _draft(registry: Registry, command: Command) -> Draft:
             draft.take(file_view.take_whole(draft.view, speech), stamp)
         case _:
             raise AssertionError(
-                f"internal error: the registry has no handler for the command {command.kind}"
+                "internal error: the backend registry has no handler for the command "
+                f"{command.kind}"
             )
     return draft
 

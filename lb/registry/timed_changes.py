@@ -79,7 +79,7 @@ class IntentClock:
 
     def begin(self, said: PatchBackend, after: BackendEntry, now: float) -> None:
         """Start the timer for an override that was just applied and resulted in `after`."""
-        assert said.lasts is not None, "the change must be temporary"
+        assert said.lasts is not None, "internal error: a temporary backend change has no expiry"
         name, end = (said.upstream, said.key), now + said.lasts
         known = self._ends.pop(name, None)
         if set(after.back) - set(_names(said.fields)):  # An earlier override shares the end time.

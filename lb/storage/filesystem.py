@@ -97,7 +97,7 @@ class RealFile:
         while rest:  # Continue after a short write, which either completes it or raises the error.
             written = os.pwrite(self._descriptor, rest, offset)
             if not written:
-                raise OSError(errno.EIO, "the disk accepted no data")
+                raise OSError(errno.EIO, "a write to the disk stored no data")
             rest, offset = rest[written:], offset + written
 
     def sync(self) -> None:

@@ -156,7 +156,7 @@ class Storage:
             StartError: The log is locked or cannot be accessed.
         """
         if not files.exists(path):
-            raise NoLogError(f"there is no log in {path}")
+            raise NoLogError(f"there is no Raft log in {path}")
         nobody = Identity(bytes(16), 0)
         storage = cls(files, path, nobody, sizes or Sizes())
         with storage._starting():
@@ -311,9 +311,11 @@ class Storage:
         if persist.snapshot is not None:
             meta = persist.snapshot
             assert self._files.exists(f"{self.path}/{snapshot_name(meta)}"), (
-                "a snapshot must be stored before the log refers to it"
+                "internal error: a snapshot must be stored before the log refers to it"
             )
-            assert meta.index > self._mark.index, "a snapshot never goes back"
+            assert meta.index > self._mark.index, (
+                "internal error: the new Raft snapshot is not newer"
+            )
             self.last_index = meta.index
             for kept in self._segments:
                 kept.last_index = min(kept.last_index, meta.index)
@@ -324,15 +326,17 @@ class Storage:
             self._take_entry(entry)
             records.append(entry)
         if persist.hard is not None:
-            assert persist.hard.term >= self._hard.term, "a term never goes back"
+            assert persist.hard.term >= self._hard.term, "internal error: the Raft term decreased"
             self._hard = _at_least(persist.hard, self._hard.commit)
         promises = records or (self._hard.term, self._hard.vote) != (before.term, before.vote)
-        assert persist.must_sync or not promises, "a vote must be durable before it is sent"
+        assert persist.must_sync or not promises, (
+            "internal error: a Raft vote must be durable before it is sent"
+        )
         return records
 
     def _take_entry(self, entry: Entry) -> None:
-        assert entry.index <= self.last_index + 1, "a log has no gaps"
-        assert entry.index > self._hard.commit, "a committed entry must not be overwritten"
+        assert entry.index <= self.last_index + 1, "internal error: the Raft log has a gap"
+        assert entry.index > self._hard.commit, "internal error: overwriting a committed Raft entry"
         self.last_index = entry.index
 
     def _append(self, records: Sequence[Record]) -> None:

@@ -72,9 +72,10 @@ def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundL
             raise DamagedLog(
                 f"{path}/{left[-1]}",
                 0,
-                "found a snapshot of the cluster state, but its log is missing",
+                "found a snapshot of the cluster state, but the Raft log that belongs to it is "
+                "missing",
             )
-        raise NoLogError(f"there is no log in {path}")
+        raise NoLogError(f"there is no Raft log in {path}")
     replay = Replay()
     for segment in segments:
         for frame in segment.frames:
@@ -105,7 +106,9 @@ def read_file(files: FileSystem, path: str) -> bytes:
         return files.read(path)
     except OSError as error:
         if error.errno in (errno.EIO, errno.ENOENT):
-            raise DamagedLog(path, 0, f"cannot read the log: {error.strerror}") from None
+            raise DamagedLog(
+                path, 0, f"cannot read the cluster's Raft log: {error.strerror}"
+            ) from None
         raise StartError(
             f"cannot read {path}: {error.strerror}", "make it readable for this user"
         ) from None

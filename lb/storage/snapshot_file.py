@@ -56,29 +56,41 @@ def encode_head(identity: Identity, snapshot: Snapshot) -> bytes:
 def decode_snapshot(name: str, data: bytes, identity: Identity) -> Snapshot:
     """Parse a snapshot file. Raise `DamagedLog` if it is corrupt or is not the expected one."""
     if len(data) < _HEAD.size:
-        raise DamagedLog(name, len(data), "the file header is truncated")
+        raise DamagedLog(name, len(data), "the header of the cluster state snapshot is truncated")
     magic, form, kind, group, member, index, term, voters, learners, length, crc = (
         _HEAD.unpack_from(data)
     )
     start = _HEAD.size + 8 * (voters + learners)
     if magic != SNAPSHOT_MAGIC:
-        raise DamagedLog(name, 0, "the file is not a snapshot")
+        raise DamagedLog(name, 0, "the file is not a snapshot of the cluster state")
     if form != FORMAT or kind != CRC32C:
         raise DamagedLog(
-            name, 8, f"the file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}"
+            name,
+            8,
+            f"the cluster state snapshot has format {form}.{kind}, but this version reads "
+            f"{FORMAT}.{CRC32C}",
         )
     if data[start : start + _CRC.size] != _CRC.pack(checksum(data[:start])):
-        raise DamagedLog(name, 0, "header checksum mismatch")
+        raise DamagedLog(name, 0, "the cluster state snapshot is corrupt: header checksum mismatch")
     ids = struct.unpack_from(f"<{voters + learners}Q", data, _HEAD.size)
     meta = SnapMeta(index, term, ConfState(frozenset(ids[:voters]), frozenset(ids[voters:])))
     if Identity(group, member) != identity or snapshot_name(meta) != name.rpartition("/")[2]:
-        raise DamagedLog(name, 0, "the snapshot does not match its file name or log position")
+        raise DamagedLog(
+            name,
+            0,
+            "the cluster state snapshot does not match its file name or its position in the Raft "
+            "log",
+        )
     start += _CRC.size
     body = data[start:]
     if len(body) != length:
         raise DamagedLog(
-            name, len(data), f"the snapshot holds {len(body)} bytes of state instead of {length}"
+            name,
+            len(data),
+            f"the cluster state snapshot holds {len(body)} bytes instead of {length}",
         )
     if checksum(body) != crc:
-        raise DamagedLog(name, start, "snapshot data checksum mismatch")
+        raise DamagedLog(
+            name, start, "the cluster state snapshot is corrupt: data checksum mismatch"
+        )
     return Snapshot(meta, body)

@@ -187,15 +187,17 @@ class StorageThread:
     def _check_open(self) -> None:
         if self._storage.failed is not None:
             raise self._storage.failed
-        assert not self._closing, "nothing is submitted after close"
+        assert not self._closing, "internal error: write to a closed Raft log"
 
     def _enqueue(self, work: Work) -> None:
-        assert self.queued < QUEUED_MAX, "the Raft core must limit its pending writes"
+        assert self.queued < QUEUED_MAX, "internal error: too many Raft log writes are pending"
         self._queue.put(work)
 
     def _enqueue_snapshot(self, work: Callable[[], None]) -> None:
         self._check_open()
-        assert self._snapshots.qsize() < SNAPSHOTS_QUEUED_MAX, "one snapshot at a time"
+        assert self._snapshots.qsize() < SNAPSHOTS_QUEUED_MAX, (
+            "internal error: too many Raft snapshots are queued"
+        )
         self._snapshots.put(work)
 
     # --- Background threads -------------------------------------------------------------------
@@ -272,7 +274,9 @@ class StorageThread:
                 return tuple(group)
             work = self._take()
         if not group:
-            assert not isinstance(work, Persist), "the first write is of any size"
+            assert not isinstance(work, Persist), (
+                "internal error: a Raft log write was left out of its batch"
+            )
             return work
         self._left.appendleft(work)
         return tuple(group)

@@ -270,7 +270,9 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
         if isinstance(found, Torn):
             if not last:
                 raise DamagedLog(
-                    segment.name, found.offset, f"{found.why}, but later segments exist"
+                    segment.name,
+                    found.offset,
+                    f"{found.why}, but later Raft log files exist, so stored changes were lost",
                 )
             segment.torn = found
             break
@@ -281,29 +283,31 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
 def _read_header(name: str, data: bytes) -> SegmentHeader:
     sector = data[:SECTOR]
     if len(sector) < SECTOR:
-        raise DamagedLog(name, len(sector), "the file header is truncated")
+        raise DamagedLog(name, len(sector), "the header of the Raft log file is truncated")
     magic, form, kind, size, group, member, number, seq, first, crc = _SEGMENT.unpack_from(sector)
     if magic != SEGMENT_MAGIC:
-        raise DamagedLog(name, 0, "the file is not a log segment")
+        raise DamagedLog(name, 0, "the file is not a Raft log file")
     if form != FORMAT or kind != CRC32C:
         raise DamagedLog(
-            name, 8, f"the file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}"
+            name,
+            8,
+            f"the Raft log file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}",
         )
     header = SegmentHeader(Identity(group, member), number, size, first, Link(seq - 1, crc))
     if seq == 0 or header.encode() != sector:
-        raise DamagedLog(name, 0, "header checksum mismatch")
+        raise DamagedLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
         raise DamagedLog(
             name,
             0,
-            f"the log file has the wrong name: the header identifies the file as segment {number}",
+            "the Raft log file has the wrong name: the header identifies the file as segment "
+            f"{number}",
         )
     if len(data) > size:
         raise DamagedLog(
             name,
             size,
-            "the log segment is corrupt: segments never grow, but this file is larger"
-            f" than its original size of {size} bytes",
+            f"the Raft log file is corrupt: it is larger than its original size of {size} bytes",
         )
     return header
 
@@ -314,17 +318,16 @@ def _check_follows(segment: Segment, before: Segment) -> None:
         raise DamagedLog(
             name,
             0,
-            "the segment belongs to a different member or cluster than the previous segment",
+            "the Raft log file belongs to a different member or cluster than the previous file",
         )
     if header.number != before.header.number + 1:
-        raise DamagedLog(name, 0, f"segment {before.header.number + 1} is missing")
+        raise DamagedLog(name, 0, f"a Raft log file is missing: segment {before.header.number + 1}")
     if header.before != before.link:
         raise DamagedLog(
             before.name,
             before.end,
-            "the log files do not line up: the segment ends with frame "
-            f"{before.link.seq}, but {name} continues from frame "
-            f"{header.before.seq}",
+            f"the Raft log files do not line up: this file ends with record {before.link.seq}, "
+            f"but {name} continues from record {header.before.seq}",
         )
 
 
@@ -348,13 +351,13 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None
     head = _read_frame_head(sector, salt)
     if head is None:
         raise DamagedLog(
-            segment.name, offset, "a log record is corrupt: frame header checksum mismatch"
+            segment.name, offset, "a Raft log record is corrupt: frame header checksum mismatch"
         )
     if (head.seq, head.before) != (before.seq + 1, before.crc):
         raise DamagedLog(
             segment.name,
             offset,
-            f"log records are out of sequence: found frame {head.seq} where frame "
+            f"Raft log records are out of sequence: found frame {head.seq} where frame "
             f"{before.seq + 1} was expected",
         )
     return _read_body(segment, data, salt, head)
@@ -366,7 +369,9 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
     stop = offset + padded(FRAME_HEAD + head.length)
     if stop > segment.header.size:
         raise DamagedLog(
-            segment.name, offset, "a stored record (frame) extends past the end of the log file"
+            segment.name,
+            offset,
+            "a stored record (frame) extends past the end of the Raft log file",
         )
     if stop > len(data):
         return Torn(offset, len(data), "the frame is truncated")
@@ -374,7 +379,7 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
     if checksum(body, salt) != head.body_crc:
         if _zero_sectors(data[offset:stop]) <= head.zero_sectors:
             raise DamagedLog(
-                segment.name, offset, "a log record is corrupt: frame checksum mismatch"
+                segment.name, offset, "a Raft log record is corrupt: frame checksum mismatch"
             )
         return _torn(
             segment,
@@ -387,7 +392,7 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
         records = tuple(decode_records(body[: head.length]))
     except (ValueError, struct.error) as error:
         raise DamagedLog(
-            segment.name, offset, f"a fully written log record has invalid contents: {error}"
+            segment.name, offset, f"a fully written Raft log record has invalid contents: {error}"
         ) from None
     return Frame(head.seq, offset, stop - offset, head.crc, records)
 
@@ -397,7 +402,12 @@ def _torn(segment: Segment, data: bytes, salt: int, stop: int, why: str) -> Torn
     for at in range(stop, len(data), SECTOR):
         head = _read_frame_head(data[at : at + SECTOR], salt)
         if head is not None and head.seq > segment.link.seq:
-            raise DamagedLog(segment.name, segment.end, f"{why}, but frame {head.seq} follows")
+            raise DamagedLog(
+                segment.name,
+                segment.end,
+                f"{why}, but a later Raft log record (frame {head.seq}) follows, so stored "
+                "changes were lost",
+            )
     return Torn(segment.end, stop, why)
 
 
@@ -435,7 +445,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             at += _ENTRY.size
             if at + length > len(body):
                 raise ValueError(
-                    f"entry {index} is longer than its frame (the log record that contains it)"
+                    f"Raft log entry {index} is longer than the record that contains it"
                 )
             yield Entry(index, term, EntryKind(entry_kind), body[at : at + length])
             at += length
@@ -447,7 +457,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             conf = ConfState(frozenset(ids[:voters]), frozenset(ids[voters:]))
             yield Mark(SnapMeta(index, term, conf), bool(restart))
         else:
-            raise ValueError(f"unknown record type {kind}")
+            raise ValueError(f"the Raft log has an unknown record type {kind}")
 
 
 # --- Replay -----------------------------------------------------------------------------------
@@ -489,7 +499,9 @@ class Replay:
         if self.entries:
             first = self.entries[0].index
             if index > first + len(self.entries):
-                raise ValueError(f"the log has a gap: entry {index} after {self.entries[-1].index}")
+                raise ValueError(
+                    f"the Raft log has a gap: entry {index} follows entry {self.entries[-1].index}"
+                )
             # An entry truncates any existing entries at or after its index.
             del self.entries[max(0, index - first) :]
         self.entries.append(entry)
@@ -497,19 +509,18 @@ class Replay:
     def finish(self) -> tuple[HardState, SnapMeta]:
         """Return the final hard state and snapshot mark. Raise ValueError if data is missing."""
         if self.hard is None or self.mark is None:
-            raise ValueError(
-                "the log holds neither a vote nor a term, so its leader election state is missing"
-            )
+            raise ValueError("the Raft log is missing its leader election state (term and vote)")
         mark, last = self.mark, self.mark.index
         if self.entries:
             if self.entries[0].index > mark.index + 1:
                 raise ValueError(
-                    f"the log has entries {mark.index + 1} to {self.entries[0].index - 1} missing"
+                    f"the Raft log is missing entries {mark.index + 1} to "
+                    f"{self.entries[0].index - 1}"
                 )
             last = max(last, self.entries[-1].index)
         if self.hard.commit > last:
             raise ValueError(
-                f"the log ends at entry {last}, but entry {self.hard.commit} was committed"
+                f"the Raft log ends at entry {last}, but entry {self.hard.commit} was committed"
             )
         commit = max(self.hard.commit, mark.index)
         return HardState(self.hard.term, self.hard.vote, commit), mark

@@ -132,7 +132,7 @@ class Child:
 
     def end_in_words(self) -> str:
         status = self._process.returncode
-        assert status is not None, "the process must have exited"
+        assert status is not None, "internal error: the child process is still running"
         if status == -signal.SIGKILL and not self._killed:
             return "was killed by SIGKILL (possibly out of memory: see `journalctl -k`)"
         if status < 0:

@@ -298,7 +298,9 @@ class Control:
         self._workers.settle()
 
     def _bind_soon(self, child: Child, message: Message, _: list[int]) -> None:
-        assert len(self._tasks) < TASKS_MAX, "the controller waits for each answer"
+        assert len(self._tasks) < TASKS_MAX, (
+            "internal error: too many controller requests are pending"
+        )
         task = self._instance.loop.create_task(self._bind(child, message))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

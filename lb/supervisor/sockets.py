@@ -48,7 +48,7 @@ def parse(address: str) -> SocketAddress:
     try:
         port = int(digits)
         if not host and not colon:
-            raise ValueError("the address has only a port")
+            raise ValueError("the listen address has no colon before its port")
         if not host and socket.has_dualstack_ipv6():
             return SocketAddress(socket.AF_INET6, ("::", port), dual=True)
         ip = ip_address(host.strip("[]") or "0.0.0.0")

@@ -108,7 +108,7 @@ class TakingOver:
         self._upgrading.predecessor = self._channel
         self._instance.sockets.slots = message["workers"]
         self._settle(message, [])
-        log.info("taking over from process %d, build %s", os.getppid(), message["build"])
+        log.info("upgrade: taking over from process %d, build %s", os.getppid(), message["build"])
 
     def _settle(self, message: Message, _: list[int]) -> None:
         instance = self._instance

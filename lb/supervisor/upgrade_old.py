@@ -182,7 +182,9 @@ class Upgrading:
             self._timer = None
 
     def _on_message(self, child: Child, message: Message, fds: list[int]) -> None:
-        assert not fds or message["kind"] == "heir", "a new program hands over nothing else"
+        assert not fds or message["kind"] == "heir", (
+            "internal error: unexpected file descriptors during an upgrade"
+        )
         match message["kind"], self._step:
             case "hello", Step.STARTING:
                 self._hand_state(child, message)
@@ -214,7 +216,7 @@ class Upgrading:
             )
             return
         instance = self._instance
-        assert instance.edition is not None, "serving requires a config snapshot"
+        assert instance.edition is not None, "internal error: no config is loaded"
         child.channel.send(
             "begin",
             [instance.edition],

@@ -75,7 +75,7 @@ class Workers:
     # Messages from workers
 
     def _on_message(self, slot: Slot, child: Child, message: Message, fds: list[int]) -> None:
-        assert not fds, "workers hand over nothing"
+        assert not fds, "internal error: a worker sent file descriptors"
         match message["kind"]:
             case "hello":
                 if not self._supervisor.refused(child, message):
@@ -120,7 +120,7 @@ class Workers:
 
     def _welcome(self, slot: Slot, child: Child) -> None:
         instance = self._instance
-        assert instance.edition is not None, "serving requires a config snapshot"
+        assert instance.edition is not None, "internal error: no config is loaded"
         child.standing = ChildStage.WELCOMED
         child.channel.send(
             "welcome",
@@ -154,7 +154,7 @@ class Workers:
     def pass_edition(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
         edition = self._instance.edition
-        assert edition is not None, "serving requires a config snapshot"
+        assert edition is not None, "internal error: no config is loaded"
         for worker in self._instance.workers():
             if worker.welcomed:
                 worker.channel.send("edition", [edition])

@@ -34,5 +34,7 @@ else:
     @cache
     def _fields(kind: type) -> tuple[attrgetter, dict[str, int]]:
         names = kind.__match_args__
-        assert len(names) == len(dataclasses.fields(kind)) > 1, "each field has its place"
+        assert len(names) == len(dataclasses.fields(kind)) > 1, (
+            "internal error: a dataclass field has no place"
+        )
         return attrgetter(*names), {name: place for place, name in enumerate(names)}

@@ -563,12 +563,16 @@ def _check(name: str, kind: MetricType, labels: dict[str, str]) -> Labels:
     found = FAMILIES.get(name)
     if found is None or found.kind is not kind or len(found.labels) != len(labels):
         raise OurError(
-            f"no {kind} {name} with labels {sorted(labels)} in lb/telemetry/metric_names.py"
+            f"internal error: no {kind} metric {name} with labels {sorted(labels)} is declared in "
+            "lb/telemetry/metric_names.py"
         )
     try:
         return tuple([(label, labels[label]) for label in found.labels])
     except KeyError as error:
-        raise OurError(f"{name} needs the label {error} of lb/telemetry/metric_names.py") from None
+        raise OurError(
+            f"internal error: the metric {name} lacks the label {error} that is declared in "
+            "lb/telemetry/metric_names.py"
+        ) from None
 
 
 def _names_in(labels: Labels) -> tuple[Name, ...]:

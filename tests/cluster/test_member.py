@@ -241,7 +241,7 @@ async def test_election_algorithm_changes_once_all_members_configure_it(
 
 async def test_recovery_rejects_a_wrong_list_of_lost_members(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        with pytest.raises(RefusedError, match="--lost must list all other voters"):
+        with pytest.raises(RefusedError, match="--lost must list all other voting members"):
             await GroupOperations(group).recover(("b",), BY)
         await group.propose(file("10.0.0.1:80"))
 

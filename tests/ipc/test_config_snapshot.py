@@ -73,7 +73,7 @@ def test_a_snapshot_of_an_unknown_format_is_refused() -> None:
 
 
 def test_invalid_snapshot_is_refused() -> None:
-    with pytest.raises(FormatError, match="not a config snapshot"):
+    with pytest.raises(FormatError, match="is not a config"):
         unpack(b"GET / HTTP/1.1\r\n\r\n")
 
 
@@ -150,7 +150,7 @@ def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
 def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
     assembly = Assembly()
     assembly.put("verdicts", b"{}")
-    with pytest.raises(OurError, match="before it was complete"):
+    with pytest.raises(OurError, match="before it had received all"):
         assembly.commit(1)
 
 

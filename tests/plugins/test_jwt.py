@@ -228,7 +228,8 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
 @pytest.mark.parametrize("value", ["a\r\nx-admin: 1", "a\0", "x" * 5000, "\x7f"])
 def test_token_with_a_claim_invalid_in_a_header_is_refused(value: str) -> None:
     assert why(made(claims={"sub": "x-user"}), secret_token({"sub": value})) == (
-        "a claim cannot be passed to the backend in a header"
+        "a token claim cannot be passed to the backend in a header: its value is too long or has a "
+        "forbidden character"
     )
 
 

@@ -240,7 +240,7 @@ def test_a_sector_missing_with_whole_frames_behind_it_is_damage(which: int) -> N
     data = disk.read(name)
     disk.put(name, data[:offset] + bytes(SECTOR) + data[offset + SECTOR :])
 
-    with pytest.raises(DamagedLog, match=f"byte {offset}: .* but frame"):
+    with pytest.raises(DamagedLog, match=f"byte {offset}: .* but a later Raft log record"):
         read_back(disk)
 
 
@@ -267,7 +267,7 @@ def test_only_the_last_segment_may_be_torn() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset + SECTOR)
 
-    with pytest.raises(DamagedLog, match="but later segments exist"):
+    with pytest.raises(DamagedLog, match="but later Raft log files exist"):
         read_back(disk)
 
 
@@ -286,7 +286,7 @@ def test_a_segment_that_lost_its_last_frame_whole_is_damage() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset)
 
-    with pytest.raises(DamagedLog, match="continues from frame"):
+    with pytest.raises(DamagedLog, match="continues from record"):
         read_back(disk)
 
 
@@ -306,8 +306,8 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "header is truncated"),
-        (b"not a log".ljust(SECTOR), "is not a log segment"),
+        (b"", "header of the Raft log file is truncated"),
+        (b"not a log".ljust(SECTOR), "is not a Raft log file"),
         (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "has format 9.1"),
         (
             SegmentHeader(GROUP, 1, SECTOR, 1, Link(0, 0)).encode() + b"more",
@@ -390,11 +390,11 @@ def test_log_may_restart_after_a_snapshot() -> None:
 @pytest.mark.parametrize(
     ("records", "why"),
     [
-        ([entry(1), entry(3)], "entry 3 after 1"),
+        ([entry(1), entry(3)], "entry 3 follows entry 1"),
         ([HardState(3, 0, 0), HardState(2, 0, 0)], "term 2 follows term 3"),
         ([mark(5, 1), mark(4, 1)], "snapshot at index 4 follows one at index 5"),
-        ([entry(5)], "entries 1 to 4 missing"),
-        ([mark(3, 1, True), entry(5)], "entries 4 to 4 missing"),
+        ([entry(5)], "missing entries 1 to 4"),
+        ([mark(3, 1, True), entry(5)], "missing entries 4 to 4"),
         ([entry(1), HardState(1, 0, 2)], "ends at entry 1, but entry 2 was committed"),
     ],
 )
@@ -404,7 +404,7 @@ def test_invalid_record_sequence_is_rejected(records: list[Record], why: str) ->
 
 
 def test_missing_vote_and_term_record_is_an_error() -> None:
-    with pytest.raises(ValueError, match="neither a vote nor a term"):
+    with pytest.raises(ValueError, match="missing its leader election state"):
         Replay().finish()
 
 

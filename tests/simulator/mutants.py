@@ -133,7 +133,7 @@ MUTANTS = (
         (
             (
                 "lb.raft.state:Ledger.give_vote",
-                'assert self.vote in (NOBODY, to), "a member votes only once per term"',
+                'assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"',
                 "",
             ),
         ),

@@ -68,7 +68,7 @@ PAXOS_MUTANTS = (
             ("lb.raft.node:Node._answer_vote", "may = free or", "may = True or"),
             (
                 "lb.raft.state:Ledger.give_vote",
-                'assert self.vote in (NOBODY, to), "a member votes only once per term"',
+                'assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"',
                 "",
             ),
         ),

@@ -288,7 +288,7 @@ def test_snapshots_without_a_log_are_damage_not_a_first_start() -> None:
     for name in segments(disk):
         disk.unlink(name)
 
-    with pytest.raises(DamagedLog, match="its log is missing"):
+    with pytest.raises(DamagedLog, match="belongs to it is missing"):
         Storage.open(disk, PATH, SMALL)
 
 

@@ -447,7 +447,7 @@ def test_a_bug_in_the_thread_is_not_silent() -> None:
     finally:
         threading.excepthook = before
 
-    assert [str(error) for error in loop.failed] == ["a log has no gaps"]
+    assert [str(error) for error in loop.failed] == ["internal error: the Raft log has a gap"]
     assert seen == loop.failed
     assert loop.synced == []
 

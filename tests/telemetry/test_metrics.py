@@ -408,7 +408,7 @@ def test_undeclared_metric_or_label_is_an_internal_error(memory: int) -> None:
         meters.gauge("lb_requests_total", **REQUESTS)
     with pytest.raises(OurError, match="no counter lb_connections_total"):
         meters.counter("lb_connections_total")
-    with pytest.raises(OurError, match="needs the label 'listener'"):
+    with pytest.raises(OurError, match="lacks the label 'listener'"):
         meters.counter("lb_connections_total", colour="web")
 
 

@@ -180,7 +180,9 @@ class EtcdJournal:
         return None
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
-        assert len(data) <= SNAPSHOT_BYTES_MAX, "the registry must be within its size limit"
+        assert len(data) <= SNAPSHOT_BYTES_MAX, (
+            "internal error: the cluster state is too large for etcd"
+        )
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
@@ -252,7 +254,7 @@ class EtcdJournal:
             if not (self._user and is_old and again):
                 raise self._error(code, said)
             self._token = ""
-        raise AssertionError("the second attempt must return or raise")
+        raise AssertionError("internal error: a retried etcd request ended without a result")
 
     async def _log_in(self) -> None:
         asked = {"name": self._user, "password": self._password}
@@ -298,7 +300,7 @@ class EtcdJournal:
     def _post(
         self, path: str, body: Plain, timeout: aiohttp.ClientTimeout
     ) -> aiohttp.client._RequestContextManager:
-        assert self._session is not None, "`open` comes first"
+        assert self._session is not None, "internal error: the etcd connection is not open"
         headers = {"Authorization": self._token} if self._token else {}
         url = f"{self._servers[self._at]}/v3/{path}"
         data = BytesIO(orjson.dumps(body))  # aiohttp warns about large bodies passed as bytes.

@@ -15,7 +15,7 @@ from lb.net.tls import client_context
 
 def journal_of(config: Group) -> Journal:
     """Return an unopened journal for `cluster.store`, or raise StoreError. This call blocks."""
-    assert config.store is not None, "there is a store"
+    assert config.store is not None, "internal error: no external store is configured"
     place = store_place(config.store)
     password, tls = revealed(config.store_password), config.store_tls
     context = None if tls is None else _context(tls)

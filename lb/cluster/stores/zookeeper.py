@@ -284,7 +284,7 @@ class ZooKeeperJournal:
             return result.get(block=False)
         except TimeoutError:
             raise StoreAway(
-                f"{self._servers}: no response", "check that ZooKeeper is running"
+                f"{self._servers}: no response from ZooKeeper", "check that ZooKeeper is running"
             ) from None
         except (zk.NoNodeError, zk.NodeExistsError, zk.BadVersionError):
             raise

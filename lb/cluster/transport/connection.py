@@ -211,7 +211,7 @@ class PeerConnection(asyncio.Protocol):
     @property
     def peer(self) -> Claim:
         """The identity that the peer presented. It is verified once the connection is open."""
-        assert self._side.peer is not None, "the peer handshake must be complete"
+        assert self._side.peer is not None, "internal error: the cluster handshake is incomplete"
         return self._side.peer
 
     @property
@@ -256,7 +256,7 @@ class PeerConnection(asyncio.Protocol):
 
     def send(self, data: bytes) -> bool:
         """Send a consensus message. Return False if not open or if the send buffer is full."""
-        assert len(data) <= BODY_BYTES_MAX, "a Raft message must fit into a frame"
+        assert len(data) <= BODY_BYTES_MAX, "internal error: a Raft message is too large"
         if self.state is not State.OPEN or self.waiting + len(data) > QUEUE_BYTES_MAX:
             return False
         self._write(FrameKind.RAFT, data)
@@ -284,16 +284,18 @@ class PeerConnection(asyncio.Protocol):
         """
         body = orjson.dumps(params)
         name = method.encode()
-        assert len(name) <= METHOD_CHARS_MAX, "the method name must fit into the frame header"
+        assert len(name) <= METHOD_CHARS_MAX, "internal error: a cluster call's name is too long"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
             raise OurError(
                 f"the {method} call is too large ({len(body)} bytes) to send to another "
                 "cluster member"
             )
         if self.state is not State.OPEN:
-            raise PeerUnreachable(f"the connection to {self.where} is closed")
+            raise PeerUnreachable(f"the cluster connection to {self.where} is closed")
         if len(self._calls) >= CALLS_MAX or self.waiting + len(body) > QUEUE_BYTES_MAX:
-            raise PeerUnreachable(f"too many calls to {self.where} are pending")
+            raise PeerUnreachable(
+                f"too many calls to cluster member {self.where} are waiting for a response"
+            )
         self._call_number = number = (self._call_number + 1) % _NUMBERS
         answer: asyncio.Future[Plain] = self._loop.create_future()
         self._calls[number] = answer
@@ -398,8 +400,8 @@ class PeerConnection(asyncio.Protocol):
         if self._side.ours.mode is Mode.CERTIFICATES and self.peer.name not in self.names:
             raise Refusal(
                 "wrong-name",
-                f"the certificate is for {', '.join(self.names) or 'no name'}, not "
-                f"{self.peer.name}",
+                f"the cluster member's certificate is for {', '.join(self.names) or 'no name'}, "
+                f"not {self.peer.name}",
                 "create a certificate for each member's name with `lb cluster cert`",
             )
 

@@ -211,7 +211,10 @@ class _Side:
                 "give all members the same `cluster.tls` or `cluster.secret`",
             )
         if greeting.boot == ours.boot:
-            raise Refusal("ourselves", "that address belongs to this instance")
+            raise Refusal(
+                "ourselves",
+                "the address of the other cluster member belongs to this instance itself",
+            )
         if claim.is_member and (claim.group, claim.member) == (ours.claim.group, ours.claim.member):
             raise Refusal(
                 "same-member",
@@ -313,21 +316,21 @@ def _read_claim(plain: Mapping[str, Any], protocol: tuple[int, int]) -> Claim:
         _number(plain, "level", LEVEL_MAX),
     )
     if not claim.name:
-        raise Refusal("garbage", "the peer's handshake has no valid name")
+        raise Refusal("garbage", "the peer's cluster handshake has no valid member name")
     return claim
 
 
 def _text(plain: Mapping[str, Any], key: str, longest: int) -> str:
     value = plain.get(key)
     if not isinstance(value, str) or len(value) > longest or not value.isprintable():
-        raise Refusal("garbage", f"the peer's handshake has an invalid {key}")
+        raise Refusal("garbage", f"the peer's cluster handshake has an invalid {key}")
     return value
 
 
 def _number(plain: Mapping[str, Any], key: str, largest: int) -> int:
     value = plain.get(key)
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= largest:
-        raise Refusal("garbage", f"the peer's handshake has an invalid {key}")
+        raise Refusal("garbage", f"the peer's cluster handshake has an invalid {key}")
     return value
 
 

@@ -226,7 +226,7 @@ class Peers:
                     return await self._call_address(to, places, method, params)
                 way = self._ways.get(to)
                 if way is None:
-                    raise PeerUnreachable(f"no connection to {self._name_of(to)}")
+                    raise PeerUnreachable(f"no connection to cluster member {self._name_of(to)}")
                 return await way.call(method, params)
         except TimeoutError:
             who = to if isinstance(to, str) else self._name_of(to)
@@ -273,7 +273,11 @@ class Peers:
             raise self.copies.refuse(peer.name)
         callers = sum(each.purpose is Purpose.CALLS and not each.dialled for each in self._all)
         if not connection.dialled and connection.purpose is Purpose.CALLS and callers > CALLERS_MAX:
-            raise Refusal("busy", f"too many connections from non-members (limit {CALLERS_MAX})")
+            raise Refusal(
+                "busy",
+                "too many connections from instances that are not cluster members (limit "
+                f"{CALLERS_MAX})",
+            )
 
     def _is_second(self, connection: PeerConnection) -> bool:
         """Return whether an inbound peer duplicates a member that is alive in another process."""
@@ -307,9 +311,14 @@ class Peers:
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Deliver a message after checking its sender and recipient against the connection."""
         if connection.purpose is not Purpose.LINK:
-            raise BadMessageError("received a Raft message on a connection that is only for calls")
+            raise BadMessageError(
+                "the peer violated the cluster protocol: it sent a Raft message on a connection "
+                "that is not used for replication"
+            )
         if ends_of(data) != (connection.peer.member, connection.ours.member):
-            raise BadMessageError("received a message with the wrong sender or recipient")
+            raise BadMessageError(
+                "received a Raft message from a cluster member with the wrong sender or recipient"
+            )
         self._hear(connection.peer.member, data)
 
     def called(self, connection: PeerConnection, number: int, method: str, params: Plain) -> None:
@@ -341,7 +350,7 @@ class Peers:
         if link is not None and link.connection is connection:
             link.connection = None
             if reason is None:
-                log.info("the connection to %s was closed", link.name)
+                log.info("the connection to cluster member %s was closed", link.name)
         if self._answered.get(member) is connection:
             del self._answered[member]
         self._choose(member)
@@ -363,7 +372,7 @@ class Peers:
             except PeerRefused:
                 pass  # `ended` has already logged the reason, if it was worth logging.
             except Exception:  # If this task died, the member would appear down forever.
-                log.exception("connecting to %s failed; this is a bug", link.name)
+                log.exception("connecting to cluster member %s failed; this is a bug", link.name)
             else:
                 await asyncio.shield(connection.finished)
                 if connection.ended_at - connection.born >= STOOD:
@@ -510,7 +519,11 @@ class Peers:
     ) -> None:
         self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
-            log.error("handling the peer call %s failed; this is a bug", method, exc_info=bug)
+            log.error(
+                "handling the call %s from another cluster member failed; this is a bug",
+                method,
+                exc_info=bug,
+            )
             connection.fail_call(
                 number,
                 CallRefused(

@@ -301,8 +301,8 @@ class Acme:
                 pem = account.decrypt(answer["pair"], name)
                 if pem is None:
                     log.warning(
-                        "ACME secret mismatch: %s requests certificates with a different secret "
-                        "than this instance",
+                        "cannot decrypt the certificate from cluster member %s: its ACME secret "
+                        "differs from this instance's",
                         member,
                     )
                 elif await self._take_up(name, pem):

@@ -420,7 +420,7 @@ class BackendConnection(Backend):
                 return b""
         self._buffer = b""
         exchange = self._exchange
-        assert exchange is not None, "response headers require a request"
+        assert exchange is not None, "internal error: response headers without a request"
         size = len(head.octets)
         if head.status < 200:
             return self._take_interim(exchange, head, data[size:])
@@ -512,8 +512,8 @@ class BackendConnection(Backend):
 
     def _take_body(self, data: bytes) -> None:
         exchange, body = self._exchange, self._body
-        assert exchange is not None, "a response body requires a request"
-        assert body is not None, "a body is due only where there is one"
+        assert exchange is not None, "internal error: a response body without a request"
+        assert body is not None, "internal error: no response body is expected"
         try:
             payload, rest = body.take(data)
         except FramingError as error:
@@ -556,8 +556,8 @@ class BackendConnection(Backend):
     def _passed(self, octets: int) -> None:
         """Account for bytes that were spliced from the backend to the client."""
         exchange, body = self._exchange, self._body
-        assert exchange is not None, "it closes the splice when it ends"
-        assert isinstance(body, LengthBody), "no other is spliced"
+        assert exchange is not None, "internal error: splicing a response without a request"
+        assert isinstance(body, LengthBody), "internal error: splicing a body of unknown length"
         body.left -= octets
         self.deadline = monotonic() + self._stall_s
         exchange.response_passed(octets)

@@ -41,7 +41,7 @@ class Logins:
     ) -> None:
         """Reserve a connection for the client's next request to `upstream`."""
         assert isinstance(connection, BackendConnection), (
-            "an HTTP/2 stream has no connection-level authentication"
+            "internal error: connection-level login on HTTP/2"
         )
         self._drop(upstream.name)
         if len(self._kept) >= LOGINS_MAX:

@@ -175,7 +175,7 @@ class Pool(ABC):
     def _dial_securely(
         self, make: Callable[[], A], opening: Opening
     ) -> Coroutine[None, None, tuple[asyncio.Transport, A]]:
-        assert self._context is not None, "`secure` comes before the first connection"
+        assert self._context is not None, "internal error: backend TLS is not set up"
         host, _, port = self._address.removeprefix(HTTPS).rpartition(":")
 
         def connect(protocol: Callable[[], tls.TlsTransport]) -> Awaitable[object]:

@@ -218,7 +218,9 @@ class LiveUpstream:
         None until `UNSAFE_AFTER_S` after the ejection has expired.
         """
         live = self.trials[0]
-        assert live.ejection is not None, "only an ejected endpoint gets a trial request"
+        assert live.ejection is not None, (
+            "internal error: trial request to a backend that is not ejected"
+        )
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
             return None
         del self.trials[0]

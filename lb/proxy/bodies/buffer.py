@@ -162,7 +162,7 @@ class BufferedResponse(ResponseStage):
 
     def send_data(self, payload: Octets) -> None:
         store = self._store
-        assert store is not None, "the buffer must still be attached"
+        assert store is not None, "internal error: the response buffer is detached"
         if not store.left and not self._client.clogged:
             self.after.send_data(payload)
             return
@@ -190,7 +190,7 @@ class BufferedResponse(ResponseStage):
     def _go_on(self) -> None:
         """Send what the client accepts, and resume the backend if the buffer has space again."""
         store, client = self._store, self._client
-        assert store is not None, "it calls, or has been looked for"
+        assert store is not None, "internal error: the response buffer has no storage"
         while not client.clogged and (data := store.take()):
             self.after.send_data(data)
         if self._ended and not store.left:

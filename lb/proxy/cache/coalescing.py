@@ -97,6 +97,6 @@ class Waiter(LocalOrigin):
             exchange.look_again(monotonic())
 
     def _leave(self) -> None:
-        assert self._exchange is not None, "the request must be sent first"
+        assert self._exchange is not None, "internal error: the cache fetch was not sent"
         self._flight.waiting.pop(self, None)
         self._exchange.worker.deadlines.forget(self)

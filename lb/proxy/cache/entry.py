@@ -266,7 +266,7 @@ class KeptPart(LocalOrigin):
         now: float,
     ) -> None:
         kept, self._kept = self._kept, None
-        assert kept is not None, "it serves a single request"
+        assert kept is not None, "internal error: a cached response was served twice"
         answer, at, end = kept.part(exchange, head, now)
         if head.method != b"GET" or at == end:
             exchange.response_started(answer, None, b"", now)

@@ -117,7 +117,7 @@ class Recorder(ResponseStage):
         if old is not None and head.status == 304 and old.conditions:
             self._give(self._renew(old, head, now), "revalidated", now)
         elif head.status >= 500 and self._stands_in(now):
-            assert old is not None, "see _stands_in"
+            assert old is not None, "internal error: no stale response is cached"
             self._fail(now)
             self._give(old, "stale", now)
             if not exchange.over and body is not None and not body.ends_in(b""):

@@ -580,7 +580,7 @@ class ClientConnection(Client):
         buffer = self._buffer
         if buffer.startswith(b"\r\n"):  # RFC 9112 2.2: ignore empty lines before the request line.
             empty = _EMPTY_LINES.match(buffer)
-            assert empty is not None, "it starts with one"
+            assert empty is not None, "internal error: expected an empty line"
             buffer = self._buffer = buffer[empty.end() :]
             self._scanned = 0
         end = buffer.find(END_OF_HEAD, self._scanned)
@@ -663,8 +663,8 @@ class ClientConnection(Client):
 
     def _take_body(self, data: Octets) -> None:
         body, exchange = self._body, self.exchange
-        assert body is not None, "a body is due only where there is one"
-        assert exchange is not None, "a body belongs to an exchange"
+        assert body is not None, "internal error: no request body is expected"
+        assert exchange is not None, "internal error: a body without a request"
         try:
             payload, rest = body.take(data)
         except FramingError as error:

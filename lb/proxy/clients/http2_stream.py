@@ -368,7 +368,7 @@ class Http2Stream(Client):
         return len(data)
 
     def send_switch(self, head: ResponseHead) -> int:
-        raise OurError("an HTTP/2 request cannot switch protocols")
+        raise OurError("internal error: an HTTP/2 request cannot switch protocols")
 
     def keep_alive(self) -> None:
         """Do nothing: the connection sends its own PING frames."""
@@ -441,7 +441,7 @@ class Http2Stream(Client):
             self.deadline = self._stall_deadline()
 
     def switch(self) -> None:
-        raise OurError("an HTTP/2 request cannot switch protocols")
+        raise OurError("internal error: an HTTP/2 request cannot switch protocols")
 
     def proxy_header(self, version: str, address: str) -> bytes:
         return self._connection.proxy_header(version, address)

@@ -575,5 +575,5 @@ def _through(transforms: tuple[Any, ...], payload: Octets) -> bytes:
 
 def _octets(given: object) -> bytes:
     if not isinstance(given, bytes | bytearray | memoryview):
-        raise TypeError(f"a transform returned {type(given).__name__}, not bytes")
+        raise TypeError(f"a plugin's body transform returned {type(given).__name__}, not bytes")
     return bytes(given)

@@ -410,7 +410,7 @@ class PluginHost:
             passes_over=use.on_error == "open",
         )
         live.name, live.digest = use.plugin, code.digest
-        assert isinstance(plugin.ctx, LiveContext), "see _start"
+        assert isinstance(plugin.ctx, LiveContext), "internal error: the plugin was not started"
         self._contexts[live] = plugin.ctx
         return live
 

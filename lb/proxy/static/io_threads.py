@@ -72,7 +72,7 @@ class DiskThreads:
             except OSError as error:
                 result = error
             except Exception:  # This is a bug: log it, and still notify the caller.
-                log.exception("thread %r failed", self._name)
+                log.exception("internal error: the file I/O thread %r failed", self._name)
                 result = OSError(errno.EIO, "a file I/O thread failed")
             try:
                 self.loop.call_soon_threadsafe(self._done, then, result)

@@ -146,7 +146,9 @@ async def test_bug_in_dialling_is_logged_and_dialling_continues(
         with monkeypatch.context() as patched:
             patched.setattr(a.peers, "_resolve", None)
             a.meet(b)
-            await until(lambda: "connecting to b failed; this is a bug" in caplog.text)
+            await until(
+                lambda: "connecting to cluster member b failed; this is a bug" in caplog.text
+            )
         await until(lambda: a.reaches(b))
 
 

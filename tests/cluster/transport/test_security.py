@@ -84,7 +84,7 @@ async def test_members_with_cluster_certificates_connect(tmp_path: Path) -> None
     ("shows", "by", "why"),
     [
         # The claimed name differs from the certificate.
-        ("c", CA, "the certificate is for c, not b"),
+        ("c", CA, "the cluster member's certificate is for c, not b"),
         ("b", OTHER_CA, ""),  # Another CA: TLS fails before any claim is made.
     ],
 )
