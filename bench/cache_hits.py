@@ -20,10 +20,10 @@ from compare import (
     PROXY_CORE,
     SIZES,
     Turn,
-    beside_nginx,
     comma_list,
     keep_asking,
     load,
+    relative_to_nginx,
     running,
 )
 from proxy_configs import (
@@ -49,22 +49,22 @@ def change(path: Path, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-def proxies(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
+def proxies(directory: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
     """Start a backend with cacheable responses, and both caching proxies."""
     port = free_port()
-    config = folder / "backend.conf"
-    config.write_text(backend_config(folder, [port]).replace("return 200", FOR_ALL))
-    command = [program("nginx"), "-c", str(config), "-p", str(folder)]
+    config = directory / "backend.conf"
+    config.write_text(backend_config(directory, [port]).replace("return 200", FOR_ALL))
+    command = [program("nginx"), "-c", str(config), "-p", str(directory)]
     stack.enter_context(
-        running(Proxy("backend", command, port, folder / "backend.log"), LOAD_CORE, folder)
+        running(Proxy("backend", command, port, directory / "backend.log"), LOAD_CORE, directory)
     )
-    made = [nginx(folder, [port]), accord(folder, [port], lb)]
-    store = f"proxy_cache_path {folder}/kept keys_zone=kept:10m;\n  upstream app"
-    change(folder / "nginx.conf", "upstream app", store)
-    change(folder / "nginx.conf", "location / {", f"location / {{ {KEPT_BY_NGINX}")
-    with (folder / "accord.toml").open("a") as file:
+    made = [nginx(directory, [port]), accord(directory, [port], lb)]
+    store = f"proxy_cache_path {directory}/kept keys_zone=kept:10m;\n  upstream app"
+    change(directory / "nginx.conf", "upstream app", store)
+    change(directory / "nginx.conf", "location / {", f"location / {{ {KEPT_BY_NGINX}")
+    with (directory / "accord.toml").open("a") as file:
         file.write(KEPT_BY_ACCORD)
-    return [stack.enter_context(running(proxy, PROXY_CORE, folder)) for proxy in made]
+    return [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]
 
 
 def main() -> int:
@@ -82,17 +82,17 @@ def main() -> int:
     def turn(proxy: Proxy, size: str) -> Turn:
         if options.rate:
             return keep_asking(proxy, options.rate, options.seconds)
-        return load(proxy, size, options.seconds, False, folder)
+        return load(proxy, size, options.seconds, False, directory)
 
     print("| CPU µs a hit | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-hits-")))
-        both = proxies(folder, options.lb, stack)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-hits-")))
+        both = proxies(directory, options.lb, stack)
         for size in options.size:
             for proxy in both:  # Fill the caches.
-                load(proxy, size, options.seconds, False, folder)
+                load(proxy, size, options.seconds, False, directory)
             rounds = [[turn(proxy, size) for proxy in both] for _ in range(options.rounds)]
-            print(f"| {size} | {beside_nginx(rounds)} |", flush=True)
+            print(f"| {size} | {relative_to_nginx(rounds)} |", flush=True)
     return 0
 
 

@@ -32,7 +32,7 @@ START_S = 20
 RUN_S = 600
 
 # Reports the kind and result of each test, using the suite's own rules.
-JUDGE = """
+GRADER_SCRIPT = """
 import { readFileSync } from 'fs'
 import tests from './tests/index.mjs'
 import { determineTestResult, resultTypes } from './test-engine/lib/results.mjs'
@@ -62,15 +62,15 @@ backends = ["127.0.0.1:{backend}"]
 """
 
 
-def fetch(folder: Path) -> Path:
+def fetch(directory: Path) -> Path:
     """Download the suite and the one npm package that it needs."""
-    suite = folder / "cache-tests"
+    suite = directory / "cache-tests"
     if not suite.exists():
         subprocess.run([program("git"), "clone", "--quiet", SUITE, str(suite)], check=True)
         subprocess.run([program("git"), "-C", str(suite), "checkout", "-q", COMMIT], check=True)
-    if not any((each / "node_modules/undici").exists() for each in (folder, suite)):
+    if not any((each / "node_modules/undici").exists() for each in (directory, suite)):
         command = [program("npm"), "install", "--silent", "--no-audit", "--no-fund", "undici@7"]
-        subprocess.run([*command, "--prefix", str(folder)], check=True, cwd=folder)
+        subprocess.run([*command, "--prefix", str(directory)], check=True, cwd=directory)
     return suite
 
 
@@ -92,7 +92,7 @@ def await_port(port: int, log: Path) -> None:
     raise BenchError(f"no server is listening on {port}:\n{log.read_text()}")
 
 
-def run(suite: Path, url: str, folder: Path, only: str) -> list[tuple[str, str, str, object]]:
+def run(suite: Path, url: str, directory: Path, only: str) -> list[tuple[str, str, str, object]]:
     """Run the suite and return the kind, result, name and message of each test."""
     node = program("node")
     environment = os.environ | {
@@ -107,26 +107,26 @@ def run(suite: Path, url: str, folder: Path, only: str) -> list[tuple[str, str, 
     if only:
         print(done.stdout.decode())
         return []
-    results, judge = folder / "results.json", suite / "judge.mjs"
+    results, grader = directory / "results.json", suite / "judge.mjs"
     results.write_bytes(done.stdout)
-    judge.write_text(JUDGE)
+    grader.write_text(GRADER_SCRIPT)
     said = subprocess.run(
-        [node, judge.name, str(results)], cwd=suite, capture_output=True, check=True
+        [node, grader.name, str(results)], cwd=suite, capture_output=True, check=True
     )
     return [(kind, end, name, why) for kind, end, name, why in json.loads(said.stdout)]
 
 
-def report(judged: list[tuple[str, str, str, object]]) -> bool:
+def report(evaluated: list[tuple[str, str, str, object]]) -> bool:
     """Print the results and return whether they meet the target."""
     for kind, word in (
         ("required", "fail"),
         ("required", "setup_fail"),
         ("optimal", "optional_fail"),
     ):
-        for of, end, name, why in judged:
+        for of, end, name, why in evaluated:
             if (of, end) == (kind, word):
                 print(f"{kind} {word}: {name}: {why}")
-    counts = Counter((kind, end) for kind, end, _, _ in judged)
+    counts = Counter((kind, end) for kind, end, _, _ in evaluated)
     passed, failed = counts["required", "pass"], counts["required", "fail"]
     required = sum(count for (kind, _), count in counts.items() if kind == "required")
     optional = sum(count for (kind, _), count in counts.items() if kind == "optimal")
@@ -149,22 +149,22 @@ def main() -> int:
     parser.add_argument("--only", default="", help="run one test and print its full output")
     options = parser.parse_args()
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-suite-")))
-        suite = options.suite or fetch(folder)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-suite-")))
+        suite = options.suite or fetch(directory)
         backend, port = options.port or free_port(), free_port()
         server = [program("node"), str(suite / "test-engine/server/server.mjs")]
-        settings = {"protocol": "http", "port": backend, "pidfile": folder / "pid"}
+        settings = {"protocol": "http", "port": backend, "pidfile": directory / "pid"}
         variables = {f"npm_config_{name}": str(value) for name, value in settings.items()}
-        start(stack, server, folder / "server.log", **variables)
-        await_port(backend, folder / "server.log")
+        start(stack, server, directory / "server.log", **variables)
+        await_port(backend, directory / "server.log")
         if options.url is None:
-            config = folder / "lb.toml"
-            config.write_text(CONFIG.format(folder=folder, port=port, backend=backend))
+            config = directory / "lb.toml"
+            config.write_text(CONFIG.format(folder=directory, port=port, backend=backend))
             lb = shutil.which(options.lb) or options.lb
-            start(stack, [lb, "run", "--config", str(config)], folder / "lb.log")
-            await_port(port, folder / "lb.log")
-        judged = run(suite, options.url or f"http://127.0.0.1:{port}", folder, options.only)
-        return 0 if options.only or report(judged) else 1
+            start(stack, [lb, "run", "--config", str(config)], directory / "lb.log")
+            await_port(port, directory / "lb.log")
+        evaluated = run(suite, options.url or f"http://127.0.0.1:{port}", directory, options.only)
+        return 0 if options.only or report(evaluated) else 1
 
 
 if __name__ == "__main__":

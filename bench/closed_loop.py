@@ -64,9 +64,9 @@ class Visitor:
             self._sock = context.wrap_socket(self._sock, server_hostname="localhost")
         self._got = b""
 
-    def send(self, octets: bytes) -> None:
+    def send(self, raw: bytes) -> None:
         """Send all the bytes."""
-        self._sock.sendall(octets)
+        self._sock.sendall(raw)
 
     def until(self, end: bytes) -> bytes:
         """Read and return the data up to and including `end`."""
@@ -113,19 +113,19 @@ def request(path: str, *, close: bool = False, body: bytes = b"") -> bytes:
 
 def ask(path: str, port: int, times: int, *, tls: bool = False, body: bytes = b"") -> None:
     """Repeat one request on a single connection."""
-    octets = request(path, body=body)
+    raw = request(path, body=body)
     with contextlib.closing(Visitor(port, tls=tls)) as visitor:
         for _ in range(times):
-            visitor.send(octets)
+            visitor.send(raw)
             visitor.answer()
 
 
-def come_anew(path: str, port: int, times: int) -> None:
+def reconnect_each_time(path: str, port: int, times: int) -> None:
     """Repeat one request, each time on a new connection."""
-    octets = request(path, close=True)
+    raw = request(path, close=True)
     for _ in range(times):
         with contextlib.closing(Visitor(port)) as visitor:
-            visitor.send(octets)
+            visitor.send(raw)
             visitor.answer()
 
 
@@ -142,10 +142,10 @@ def chat(port: int, times: int) -> None:
 
 def listen(port: int, times: int) -> None:
     """Read `times` events as they arrive."""
-    octets = request("/events")
+    raw = request("/events")
     with contextlib.closing(Visitor(port)) as visitor:
         for _ in range(0, times, EVENTS_A_REQUEST):
-            visitor.send(octets)
+            visitor.send(raw)
             visitor.until(b"\r\n\r\n")
             for _ in range(EVENTS_A_REQUEST):
                 visitor.until(EVENT)
@@ -183,7 +183,7 @@ def visits() -> Iterator[tuple[str, str, Visit]]:
     yield "django's, in three chunks", "plain", together(partial(ask, "/django/chunks"))
     yield "all of these in turn", "plain", together(partial(ask, "/mixed"))
     yield "a POST of 1 KiB to the api", "plain", together(partial(ask, "/api", body=POSTED))
-    yield "a connection for each", "plain", together(partial(come_anew, "/1k"))
+    yield "a connection for each", "plain", together(partial(reconnect_each_time, "/1k"))
     yield "a plugin that sets a field", "fields", together(partial(ask, "/django"))
     yield "a file of 1 KiB", "inside", together(partial(ask, "/site/1k"))
     yield "a cached response of 1 KiB", "inside", together(partial(ask, "/kept"))

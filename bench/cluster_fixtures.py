@@ -39,7 +39,7 @@ class Trio(ABC):
     name: str
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
+        self.directory = folder
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.members = ("a", "b", "c")
         self.ports = {member: free_port() for member in self.members}  # Ports that accept writes.
@@ -76,10 +76,10 @@ class Trio(ABC):
     def start(self, member: str) -> None:
         """Start a member without waiting for it."""
         command, environment = self.command(member)
-        with open(self.folder / f"{member}.log", "ab") as log:
+        with open(self.directory / f"{member}.log", "ab") as log:
             self.processes[member] = subprocess.Popen(
                 command,
-                cwd=self.folder,
+                cwd=self.directory,
                 env={**os.environ, **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -101,7 +101,7 @@ class Trio(ABC):
                 if found := what():
                     return found
             time.sleep(0.02)
-        raise BenchError(f"{self.name}: not in {seconds:g} s: {says}; see {self.folder}")
+        raise BenchError(f"{self.name}: not in {seconds:g} s: {says}; see {self.directory}")
 
     def kill(self, member: str) -> None:
         """Kill a member and all its children abruptly."""
@@ -166,7 +166,7 @@ class Accord(Trio):
         self._installed = bool(lb)
         self._lb = shlex.split(lb or checkout_lb())
         self.peers = {member: free_port() for member in self.members}
-        self.doors = {member: free_port() for member in self.members}
+        self.listener_ports = {member: free_port() for member in self.members}
         listed = ", ".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.peers.items())
         for member in self.members:
             (folder / f"{member}.toml").write_text(f"""
@@ -190,7 +190,7 @@ secret = "the-secret-of-a-bench-0123456789"
 {more}
 
 [listener.web]
-address = "127.0.0.1:{self.doors[member]}"
+address = "127.0.0.1:{self.listener_ports[member]}"
 
 [route.here]
 path = "/here"
@@ -206,7 +206,7 @@ backends = ["127.0.0.1:9"]
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
         """Run this checkout, or the `lb` command that was given."""
         root = str(Path(__file__).resolve().parent.parent)
-        command = [*self._lb, "run", "-c", str(self.folder / f"{member}.toml")]
+        command = [*self._lb, "run", "-c", str(self.directory / f"{member}.toml")]
         return command, {} if self._installed else {"PYTHONPATH": root}
 
     def leader(self) -> str | None:
@@ -283,7 +283,7 @@ class Etcd(Trio):
         command = [
             program("etcd"),
             *("--name", member),
-            *("--data-dir", str(self.folder / member)),
+            *("--data-dir", str(self.directory / member)),
             *("--listen-client-urls", here, "--advertise-client-urls", here),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
             *("--initial-cluster", listed),

@@ -6,10 +6,10 @@ both. It reaches etcd through the JSON gateway, and Accord through the admin API
 means that the write is committed, applied, and used by every worker of that instance.
 bench/README.md explains how to read the table.
 
-    python bench/cluster_vs_etcd.py                                  # everything, about five minutes
-    python bench/cluster_vs_etcd.py --only writes,idle --no-etcd
-    python bench/cluster_vs_etcd.py --kills 30
-    python bench/cluster_vs_etcd.py --store --only writes,routed     # Accord with etcd as its external store
+    python bench/cluster_vs_etcd.py                                  # everything, about five
+    minutes python bench/cluster_vs_etcd.py --only writes,idle --no-etcd python
+    bench/cluster_vs_etcd.py --kills 30 python bench/cluster_vs_etcd.py --store --only writes,routed
+    # Accord with etcd as its external store
 
 All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
@@ -399,23 +399,25 @@ async def large(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     leader = trio.wait_formed()
     away = next(member for member in trio.members if member != leader)
     other = next(member for member in trio.members if member not in (leader, away))
-    quiet = await Probe(trio.doors[other]).during(asyncio.sleep(5.0))
+    quiet = await Probe(trio.listener_ports[other]).during(asyncio.sleep(5.0))
     table.note(trio, "slowest answer at rest (noise of the client)", quiet, "ms")
     took = time.monotonic()
-    stall = await Probe(trio.doors[other]).during(asyncio.to_thread(add_backends, trio, leader))
+    stall = await Probe(trio.listener_ports[other]).during(
+        asyncio.to_thread(add_backends, trio, leader)
+    )
     table.note(trio, f"{BACKENDS:,} added by one reload", time.monotonic() - took, "s")
     table.note(trio, "slowest answer elsewhere meanwhile", stall, "ms", aim=5)
     for what, upstream in (("beside", "app"), ("among", "big")):
         work = several(trio, leader, 100, upstream=upstream)
-        stall = await Probe(trio.doors[other]).during(work)
+        stall = await Probe(trio.listener_ports[other]).during(work)
         table.note(trio, f"slowest answer at writes {what} {BACKENDS:,}", stall, "ms", aim=5)
     # An instance that has lost its log serves its last known state and receives a snapshot.
     await several(trio, leader, BEHIND_WRITES, CONNECTIONS)
     trio.kill(away)
-    shutil.rmtree(trio.folder / away / "raft")
+    shutil.rmtree(trio.directory / away / "raft")
     trio.start(away)
     trio.wait(partial(is_serving, trio, away), f"{away} serves")
-    probe, seconds = Probe(trio.doors[away]), [0.0]
+    probe, seconds = Probe(trio.listener_ports[away]), [0.0]
 
     def follow() -> None:
         trio.wait(partial(has_joined, trio, away), f"{away} has joined", REJOIN_SECONDS_MAX)
@@ -445,7 +447,7 @@ def catch_up(trio: Accord, member: str, goal: int) -> None:
 
 def add_backends(trio: Accord, leader: str) -> None:
     """Add many backends through one instance's config file, which takes a single command."""
-    path = trio.folder / f"{leader}.toml"
+    path = trio.directory / f"{leader}.toml"
     listed = ", ".join(f'"10.8.{n // 250}.{n % 250 + 1}:80"' for n in range(BACKENDS))
     before, _, _ = path.read_text().partition("[upstream.big]")
     path.write_text(f'{before}[upstream.big]\nbackends = ["127.0.0.1:9", {listed}]\n')
@@ -499,15 +501,15 @@ MEASURES: dict[str, Callable[[Trio, Table, argparse.Namespace], Awaitable[None]]
 }
 
 
-async def measure(options: argparse.Namespace, folder: Path) -> Table:
+async def measure(options: argparse.Namespace, directory: Path) -> Table:
     """Measure the clusters one at a time, so that they do not interfere."""
     table = Table()
     rule = f'election = "{options.election}"' if options.election else ""
-    trios: list[Callable[[], Trio]] = [partial(Accord, folder / "accord", options.lb, rule)]
+    trios: list[Callable[[], Trio]] = [partial(Accord, directory / "accord", options.lb, rule)]
     if options.store:
-        trios.append(partial(AccordOnEtcd, folder / "accord-on-etcd", options.lb))
+        trios.append(partial(AccordOnEtcd, directory / "accord-on-etcd", options.lb))
     elif options.etcd:
-        trios.insert(0, partial(Etcd, folder / "etcd"))
+        trios.insert(0, partial(Etcd, directory / "etcd"))
     for make in trios:
         with running(make()) as trio:  # Create it late: the previous one may have taken free ports.
             for name in options.only.split(","):
@@ -532,13 +534,13 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.only.split(",")) - set(MEASURES):
         parser.error(f"no such measure: {', '.join(sorted(unknown))}")
-    folder = Path(tempfile.mkdtemp(prefix="bench-cluster-"))
+    directory = Path(tempfile.mkdtemp(prefix="bench-cluster-"))
     try:
-        text = uvloop.run(measure(options, folder)).text()
+        text = uvloop.run(measure(options, directory)).text()
     except BenchError as error:
         print(f"group: {error}", file=sys.stderr)
         return 1  # Keep the logs for inspection.
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     print(text)
     if options.out:
         options.out.parent.mkdir(parents=True, exist_ok=True)

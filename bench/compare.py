@@ -56,7 +56,7 @@ from proxy_configs import (
     nginx,
     program,
 )
-from sample_app import HEADS
+from sample_app import HEADER_BLOCKS
 
 ROOT = Path(__file__).resolve().parent.parent
 # "accord-pure" is for comparison with another build given by `--lb`.
@@ -75,7 +75,7 @@ TITLES = {
 }
 # For --applications: the cases whose path is not /NAME.
 PATHS = {"chunks": "/django/chunks", "post": "/api"}
-APPLICATIONS = (*HEADS, "mixed", *PATHS, "field")  # With "field", the proxy adds a header.
+APPLICATIONS = (*HEADER_BLOCKS, "mixed", *PATHS, "field")  # With "field", the proxy adds a header.
 DIALOGUES = ("messages", "events")
 HANDSHAKES = ("full", "resumed")  # Extra cases for --tls.
 TLS_NAMES = ("nginx", "haproxy", "accord", "accord-pure")
@@ -127,9 +127,9 @@ class Turn:
 
 
 @contextlib.contextmanager
-def running(proxy: Proxy, core: int | None, folder: Path) -> Iterator[Proxy]:
+def running(proxy: Proxy, core: int | None, directory: Path) -> Iterator[Proxy]:
     """Run a program on one core or on all cores, wait until it serves, and stop it on exit."""
-    errors = folder / f"{proxy.name}.stderr"
+    errors = directory / f"{proxy.name}.stderr"
     # Open in append mode, so that the file can be truncated between runs while it is in use.
     with errors.open("ab") as stderr, proxy.log.open("ab") as stdout:
         proxy.process = subprocess.Popen(
@@ -342,7 +342,7 @@ def forget_connections() -> None:
 
 
 def load(
-    proxy: Proxy, size: str, seconds: int, vary: bool, folder: Path, rate: float = 0.0
+    proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0
 ) -> Turn:
     """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
@@ -355,7 +355,7 @@ def load(
         return Turn(said["times"], 0, seconds, 0.0, spent)
     if size == "half":
         return keep_asking(proxy, rate, seconds)
-    script = folder / f"{proxy.name}.{size}.lua"
+    script = directory / f"{proxy.name}.{size}.lua"
     script.write_text(lua(proxy.port, size, vary))
     port = proxy.fields_port if size == "field" else proxy.port
     if size == "100m":  # Few downloads finish within a run, so count the bytes received.
@@ -473,7 +473,7 @@ def ratio(results: Results, size: str, name: str, base: str) -> str:
     return f"{middle} ({ratios[0]:.2f}-{ratios[-1]:.2f})"
 
 
-def beside_nginx(rounds: list[list[Turn]]) -> str:
+def relative_to_nginx(rounds: list[list[Turn]]) -> str:
     """Return three table cells from pairs of runs: nginx's cost, Accord's, and their ratio."""
     if failed := sum(turn.errors for both in rounds for turn in both):
         raise BenchError(f"{failed} requests failed")
@@ -557,7 +557,9 @@ def parse_arguments() -> argparse.Namespace:
         arguments.size = ["1k", *STREAMS]
     if arguments.applications:
         whole = not arguments.tls and not arguments.http2
-        arguments.size = ["1k", *APPLICATIONS, *DIALOGUES] if whole else ["1k", *HEADS, "mixed"]
+        arguments.size = (
+            ["1k", *APPLICATIONS, *DIALOGUES] if whole else ["1k", *HEADER_BLOCKS, "mixed"]
+        )
     return arguments
 
 
@@ -571,10 +573,12 @@ def main() -> int:
         with contextlib.ExitStack() as stack:
             if arguments.keep:
                 arguments.keep.mkdir(parents=True, exist_ok=True)
-                folder = arguments.keep.resolve()
+                directory = arguments.keep.resolve()
             else:
-                folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-")))
-            results = run(arguments, folder, stack)
+                directory = Path(
+                    stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-"))
+                )
+            results = run(arguments, directory, stack)
     except BenchError as error:
         print(f"compare: {error}", file=sys.stderr)
         return 1
@@ -589,57 +593,57 @@ def main() -> int:
 
 
 def start_backends(
-    arguments: argparse.Namespace, folder: Path, stack: contextlib.ExitStack
+    arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitStack
 ) -> list[int]:
     """Start the backends on the load generator's core and return their ports."""
     backends = [free_port(), free_port()]
-    config = folder / "backend.conf"
-    config.write_text(backend_config(folder, backends))
-    command = [program("nginx"), "-c", str(config), "-p", str(folder)]
+    config = directory / "backend.conf"
+    config.write_text(backend_config(directory, backends))
+    command = [program("nginx"), "-c", str(config), "-p", str(directory)]
     if "100m" in arguments.size:
-        (folder / "100m").write_bytes(bytes(FILE_BYTES))
+        (directory / "100m").write_bytes(bytes(FILE_BYTES))
     if arguments.applications:
         backends = backends[:1]
         script = Path(__file__).with_name("sample_app.py")
         command = [sys.executable, str(script), str(backends[0])]
-    backend = Proxy("backend", command, backends[0], folder / "backend.log")
-    stack.enter_context(running(backend, LOAD_CORE, folder))
+    backend = Proxy("backend", command, backends[0], directory / "backend.log")
+    stack.enter_context(running(backend, LOAD_CORE, directory))
     return backends
 
 
 def start_proxies(
-    arguments: argparse.Namespace, folder: Path, backends: list[int], stack: contextlib.ExitStack
+    arguments: argparse.Namespace, directory: Path, backends: list[int], stack: contextlib.ExitStack
 ) -> list[Proxy]:
     """Start all selected proxies on one shared core."""
-    pem = certificate(folder) if arguments.tls else None
+    pem = certificate(directory) if arguments.tls else None
     log = arguments.log
     makers: dict[str, Callable[[], Proxy]] = {
-        "nginx": lambda: nginx(folder, backends, pem),
-        "haproxy": lambda: haproxy(folder, backends, pem),
-        "caddy": lambda: caddy(folder, backends),
-        "accord": lambda: accord(folder, backends, arguments.lb, pem, log_format=log),
-        "accord-pure": lambda: accord(folder, backends, checkout_lb(), pem, "accord-pure", log),
+        "nginx": lambda: nginx(directory, backends, pem),
+        "haproxy": lambda: haproxy(directory, backends, pem),
+        "caddy": lambda: caddy(directory, backends),
+        "accord": lambda: accord(directory, backends, arguments.lb, pem, log_format=log),
+        "accord-pure": lambda: accord(directory, backends, checkout_lb(), pem, "accord-pure", log),
     }
     made = [makers[name]() for name in arguments.only]
     for proxy in made:
         proxy.scheme, proxy.port = ("https", proxy.tls_port) if pem else ("http", proxy.port)
-    proxies = [stack.enter_context(running(proxy, PROXY_CORE, folder)) for proxy in made]
+    proxies = [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]
     if arguments.applications and arguments.http2:
         for proxy in proxies:
             proxy.scheme = "h2c"
     return proxies
 
 
-def run(arguments: argparse.Namespace, folder: Path, stack: contextlib.ExitStack) -> Results:
+def run(arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitStack) -> Results:
     """Start all programs, warm them up, and run the rounds."""
-    backends = start_backends(arguments, folder, stack)
-    proxies = start_proxies(arguments, folder, backends, stack)
+    backends = start_backends(arguments, directory, stack)
+    proxies = start_proxies(arguments, directory, backends, stack)
     for proxy in proxies:
         for size in arguments.size:
-            load(proxy, size, WARM_UP_SECONDS, arguments.vary, folder, WARM_UP_RATE)
+            load(proxy, size, WARM_UP_SECONDS, arguments.vary, directory, WARM_UP_RATE)
     rate = 0.0
     if "half" in arguments.size:
-        peak = load(proxies[0], "1k", arguments.seconds, arguments.vary, folder)
+        peak = load(proxies[0], "1k", arguments.seconds, arguments.vary, directory)
         rate = peak.requests / peak.seconds / 2
         print(f"half of what {proxies[0].name} can do: {rate:,.0f} requests/s", flush=True)
 
@@ -647,7 +651,7 @@ def run(arguments: argparse.Namespace, folder: Path, stack: contextlib.ExitStack
     for number in range(arguments.rounds):
         for size in arguments.size:
             for proxy in proxies:
-                turn = load(proxy, size, arguments.seconds, arguments.vary, folder, rate)
+                turn = load(proxy, size, arguments.seconds, arguments.vary, directory, rate)
                 if turn.errors:
                     raise BenchError(f"{proxy.name} {size}: {turn.errors} requests failed")
                 results[size, proxy.name].append(turn)

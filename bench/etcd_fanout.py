@@ -27,24 +27,24 @@ import uvloop
 from cluster_fixtures import Etcd, cpu_of, running
 
 from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.raft_replica import Outside
-from lb.cluster.replay import Replay
-from lb.cluster.state_machine import Applied
+from lb.cluster.raft_replica import ReplicaCallbacks
+from lb.cluster.replay import JournalState
+from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.store_bootstrap import read_snapshot
-from lb.cluster.stores.factory import journal_of
-from lb.config.cluster import Group
-from lb.registry import ApplyFile, By, Fields, PutBackend, Registry, Said
+from lb.cluster.stores.factory import create_journal
+from lb.config.cluster import Cluster
+from lb.registry import Actor, ApplyFile, BackendFields, FileBackend, PutBackend, Registry
 
 PROCESSES = 4
-BY = By(member="bench", source="api")
+BY = Actor(member="bench", source="api")
 SETTLE_SECONDS = 5.0
 SENT = re.compile(r"^etcd_network_client_grpc_sent_bytes_total (\S+)$", re.MULTILINE)
 
 
-def outside(seen: dict[int, float]) -> Outside:
+def outside(seen: dict[int, float]) -> ReplicaCallbacks:
     """Return callbacks that record how late this process's last replica sees each revision."""
 
-    def applied(news: Sequence[Applied]) -> None:
+    def applied(news: Sequence[AppliedEntry]) -> None:
         for each in news:
             if each.command is not None and each.changed:
                 late = time.time() - each.command.at
@@ -53,17 +53,17 @@ def outside(seen: dict[int, float]) -> Outside:
     def nothing(*_: object) -> None:
         pass
 
-    return Outside(lambda *_: False, lambda _: True, applied, nothing, nothing, nothing)
+    return ReplicaCallbacks(lambda *_: False, lambda _: True, applied, nothing, nothing, nothing)
 
 
 async def open_replica(url: str, seen: dict[int, float], id_: int) -> JournalReplica:
     """Create a replica that reads the whole journal."""
-    journal = journal_of(Group(listen="127.0.0.1:1", store=url))
+    journal = create_journal(Cluster(listen="127.0.0.1:1", store=url))
     await journal.open()
     replay = await read_snapshot(journal)
     if replay is None:
-        replay = Replay(Registry(id="0" * 32))
-        await journal.save(replay.frozen().encode(), 0, 0)
+        replay = JournalState(Registry(id="0" * 32))
+        await journal.save(replay.snapshot().encode(), 0, 0)
     replica = JournalReplica(journal, replay, id_, outside(seen), lambda _: None)
     await replica.open()
     replica.start()
@@ -100,7 +100,7 @@ async def measure(trio: Etcd, options: argparse.Namespace) -> str:
     """Write at a steady rate while all replicas follow."""
     url = f"etcd://{','.join(f'127.0.0.1:{port}' for port in trio.ports.values())}"
     writer = await open_replica(url, {}, 1)
-    said = (Said("127.0.0.1:9"),)
+    said = (FileBackend("127.0.0.1:9"),)
     await writer.propose(ApplyFile(upstream="app", by=BY, at=0.0, remembered=(), said=said))
     spawn, pipes, readers = multiprocessing.get_context("spawn"), [], []
     for _ in range(PROCESSES):
@@ -118,7 +118,7 @@ async def measure(trio: Etcd, options: argparse.Namespace) -> str:
     count = int(options.rate * options.seconds)
     first, began = writer.registry.revision + 1, time.monotonic()
     for number in range(count):
-        fields = Fields(weight=number % 100 + 1)
+        fields = BackendFields(weight=number % 100 + 1)
         put = PutBackend(upstream="app", by=BY, at=time.time(), key="10.0.0.1:80", fields=fields)
         await writer.propose(put)
         await asyncio.sleep(max(0.0, began + (number + 1) / options.rate - time.monotonic()))
@@ -150,8 +150,8 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=20.0, help="writes per second")
     parser.add_argument("--seconds", type=float, default=10.0)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="bench-replicas-") as folder:
-        trio = Etcd(Path(folder) / "etcd")
+    with tempfile.TemporaryDirectory(prefix="bench-replicas-") as directory:
+        trio = Etcd(Path(directory) / "etcd")
         with running(trio):
             print(uvloop.run(measure(trio, options)))
     return 0

@@ -27,11 +27,11 @@ from compare import (
     RESULT,
     SIZES,
     Turn,
-    beside_nginx,
     comma_list,
     keep_asking,
     lua_string,
     press,
+    relative_to_nginx,
     running,
 )
 from proxy_configs import BenchError, Proxy, accord, checkout_lb, free_port, nginx
@@ -68,18 +68,18 @@ def paths_of(visit: str) -> list[str]:
     """Return the paths that a visit requests."""
     if visit == "download":
         return paths_of("large")[:1]
-    folder = visit if visit in ("gzip", "large") else "small"
-    return [f"/{folder}/part-{at}.{kind}" for at in range(FILES // len(KINDS)) for kind in KINDS]
+    directory = visit if visit in ("gzip", "large") else "small"
+    return [f"/{directory}/part-{at}.{kind}" for at in range(FILES // len(KINDS)) for kind in KINDS]
 
 
 def lay_out(site: Path) -> None:
     """Write the files of the test site."""
-    octets = random.Random(7).randbytes
+    data = random.Random(7).randbytes
     files = {f"/{name}": b"x" * size for name, size in SIZES.items()}
-    files |= {path: octets(1024) for path in paths_of("first")}
-    files |= {path: octets(1024**2) for path in paths_of("large")}
+    files |= {path: data(1024) for path in paths_of("first")}
+    files |= {path: data(1024**2) for path in paths_of("large")}
     for path in paths_of("gzip"):
-        files[path] = octets(1000) * 4
+        files[path] = data(1000) * 4
         files[f"{path}.gz"] = gzip.compress(files[path])
     for path, content in files.items():
         file = site / path[1:]
@@ -87,16 +87,16 @@ def lay_out(site: Path) -> None:
         file.write_bytes(content)
 
 
-def servers(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
+def servers(directory: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
     """Start both servers on the same directory."""
-    site, nobody = folder / "site", free_port()
+    site, closed_port = directory / "site", free_port()
     lay_out(site)
-    made = [nginx(folder, [nobody]), accord(folder, [nobody], lb)]
-    config = folder / "nginx.conf"
+    made = [nginx(directory, [closed_port]), accord(directory, [closed_port], lb)]
+    config = directory / "nginx.conf"
     config.write_text(config.read_text().replace("location / {", BY_NGINX.format(site=site), 1))
-    with (folder / "accord.toml").open("a") as file:
+    with (directory / "accord.toml").open("a") as file:
         file.write(BY_ACCORD.format(site=site))
-    return [stack.enter_context(running(proxy, PROXY_CORE, folder)) for proxy in made]
+    return [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]
 
 
 def request(proxy: Proxy, visit: str, path: str) -> str:
@@ -114,14 +114,14 @@ def request(proxy: Proxy, visit: str, path: str) -> str:
     return "\r\n".join([f"GET {path} HTTP/1.1", f"Host: 127.0.0.1:{proxy.port}", *fields, "", ""])
 
 
-def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
+def turn(proxy: Proxy, visit: str, seconds: int, directory: Path) -> Turn:
     """Measure one run against one server."""
     if visit == "calm":
         return keep_asking(proxy, CALM_RATE, seconds)
-    heads = ", ".join(lua_string(request(proxy, visit, path)) for path in paths_of(visit))
-    script = folder / "files.lua"
+    header_blocks = ", ".join(lua_string(request(proxy, visit, path)) for path in paths_of(visit))
+    script = directory / "files.lua"
     script.write_text(
-        f"local blocks = {{ {heads} }}\n"
+        f"local blocks = {{ {header_blocks} }}\n"
         f"function request() return blocks[math.random(#blocks)] end\n{RESULT}"
     )
     at_once = LARGE_AT_ONCE if visit in ("large", "download") else CONNECTIONS
@@ -138,16 +138,16 @@ def main() -> int:
     options = parser.parse_args()
     print("| CPU µs/request | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="files-")))
-        both = servers(folder, options.lb, stack)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="files-")))
+        both = servers(directory, options.lb, stack)
         for visit in options.visits:
             for proxy in both:  # Warm up the file caches.
-                turn(proxy, visit, 1, folder)
+                turn(proxy, visit, 1, directory)
             rounds = [
-                [turn(proxy, visit, options.seconds, folder) for proxy in both]
+                [turn(proxy, visit, options.seconds, directory) for proxy in both]
                 for _ in range(options.rounds)
             ]
-            print(f"| {VISITS[visit]} | {beside_nginx(rounds)} |", flush=True)
+            print(f"| {VISITS[visit]} | {relative_to_nginx(rounds)} |", flush=True)
     return 0
 
 

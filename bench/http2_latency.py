@@ -147,16 +147,16 @@ def seconds(port: int, *words: str) -> float:
 
 def measure(options: argparse.Namespace, stack: ExitStack) -> None:
     """Start all programs and print a row for each direction and latency."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    folder.chmod(0o755)
-    file = folder / "file"
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    directory.chmod(0o755)
+    file = directory / "file"
     file.write_bytes(bytes(SIZE))
     names = ("one", "two", "end", "near", "far", "away", "late", "nginx_late", "accord_late")
     ports = {name: free() for name in names}
     accord = {name: free() for name in ("near", "far", "admin", "away")}
-    (folder / "nginx.conf").write_text(NGINX.format(folder=folder, **ports))
-    plain = ACCORD.format(folder=folder, two=ports["two"], **accord)
-    (folder / "lb.toml").write_text(plain)
+    (directory / "nginx.conf").write_text(NGINX.format(folder=directory, **ports))
+    plain = ACCORD.format(folder=directory, two=ports["two"], **accord)
+    (directory / "lb.toml").write_text(plain)
     late = [
         Forwarder(ports["away"], ports["one"]),  # Distant backends, for nginx and Accord.
         Forwarder(accord["away"], ports["two"]),
@@ -164,8 +164,8 @@ def measure(options: argparse.Namespace, stack: ExitStack) -> None:
         Forwarder(ports["nginx_late"], ports["near"]),
         Forwarder(ports["accord_late"], accord["near"]),
     ]
-    stack.enter_context(running(["nginx", "-c", f"{folder}/nginx.conf"], ports["near"]))
-    command = [options.lb, "run", "-c", f"{folder}/lb.toml"]
+    stack.enter_context(running(["nginx", "-c", f"{directory}/nginx.conf"], ports["near"]))
+    command = [options.lb, "run", "-c", f"{directory}/lb.toml"]
     stack.enter_context(running(command, accord["far"]))
     direct = ports["late"]
     ways: list[tuple[str, Callable[[int], float], tuple[int, int, int]]] = [

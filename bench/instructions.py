@@ -29,13 +29,13 @@ from typing import Any, Final
 
 from hpack import Encoder
 
-from lb.http2.translate import PREFACE, fields_of
+from lb.http2.translate import PREFACE, lines_to_fields
 from lb.ipc.shared_table import SharedTables
-from lb.ipc.shared_table import create as create_tables
+from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
-from lb.proxy.backends.connection import ANY
+from lb.proxy.backends.connection import DEFAULT_KEY
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import Meters, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_memory
 
 # The result is the difference between these two runs. Both fit on one connection.
 COUNTS: Final = (100, 900)
@@ -88,18 +88,19 @@ class Transport:
 
 def reads(requests: int, kind: str, *, vary: bool) -> Iterator[bytes]:
     """Yield the data of each socket read for this many requests."""
-    heads = [HEAD % ((number if vary else 7,) * 5) for number in range(requests)]
+    header_blocks = [HEAD % ((number if vary else 7,) * 5) for number in range(requests)]
     if kind == "new":
-        heads = [head.replace(b"keep-alive", b"close", 1) for head in heads]
+        header_blocks = [head.replace(b"keep-alive", b"close", 1) for head in header_blocks]
     if kind != "http2":
-        yield from heads
+        yield from header_blocks
         return
     yield PREFACE + frame(4, 0, 0, b"") + frame(8, 0, 0, b"\x7f\0\0\0")
     encoder = Encoder()
     for first in range(0, requests, STREAMS):
         numbers = range(first, first + STREAMS)
         yield b"".join(
-            frame(1, 5, 2 * each + 1, encoder.encode(fields_in(heads[each]))) for each in numbers
+            frame(1, 5, 2 * each + 1, encoder.encode(fields_in(header_blocks[each])))
+            for each in numbers
         )
 
 
@@ -112,18 +113,20 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 def fields_in(head: bytes) -> list[tuple[bytes, bytes]]:
     """Convert an HTTP/1.1 request line and headers to an HTTP/2 header list."""
     line, _, lines = head.partition(b"\r\n")
-    (_, host), *fields = fields_of(b"\r\n" + lines[:-4])
+    (_, host), *fields = lines_to_fields(b"\r\n" + lines[:-4])
     pseudo = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", line.split()[1])]
     fields = [each for each in fields if each[0] != b"connection"]
     return [*pseudo, (b":authority", host), *fields]
 
 
-def carry(octets: list[bytes], kind: str) -> None:
+def carry(raw: list[bytes], kind: str) -> None:
     """Proxy one client connection's requests over one backend connection (HTTP/2: a hundred)."""
     http2 = kind == "http2"
     loop = asyncio.new_event_loop()
     memory, tables = create_memory(), create_tables(64)
-    server = ProxyServer(loop, 0, 1, Meters(memory), random.Random(7), SharedTables(tables).table)
+    server = ProxyServer(
+        loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table
+    )
     plans = WorkerConfig(
         node="bench",
         via="lb-00000000",
@@ -136,15 +139,15 @@ def carry(octets: list[bytes], kind: str) -> None:
     server.config.install(plans, {"app": (Endpoint("a", "127.0.0.1:2"),)}, {})
     asks, answers = map(Transport, socket.socketpair())
     pool: Any = next(iter(server.config.upstreams["app"]._endpoints.values())).pool
-    backends = [pool.make(ANY) for _ in range(STREAMS if http2 else 1)]
+    backends = [pool.make(DEFAULT_KEY) for _ in range(STREAMS if http2 else 1)]
     for backend in backends:
         backend.connection_made(answers)
         pool.put(backend, monotonic())
     client = connect(server, asks)
     if http2:
-        client.data_received(octets.pop(0))
+        client.data_received(raw.pop(0))
         (client,) = server.clients
-    for data in octets:
+    for data in raw:
         client.data_received(data)
         for backend in backends:
             backend.data_received(ANSWER)
@@ -154,7 +157,7 @@ def carry(octets: list[bytes], kind: str) -> None:
         if http2:
             loop.call_soon(loop.stop)  # Writes happen at the end of a loop iteration.
             loop.run_forever()
-    assert asks.written > len(octets) * len(backends) * 1024, "every request must get a response"
+    assert asks.written > len(raw) * len(backends) * 1024, "every request must get a response"
 
 
 def connect(server: ProxyServer, transport: Transport) -> Any:
@@ -172,12 +175,12 @@ def carry_each(kinds: Iterable[str]) -> None:
     """
     gc.freeze()  # As in a worker, exclude imported objects from garbage collection.
     for kind, vary in itertools.product(kinds, (False, True)):
-        octets = list(reads(COUNTS[-1], kind, vary=vary))  # Built once, so it is not measured.
+        raw = list(reads(COUNTS[-1], kind, vary=vary))  # Built once, so it is not measured.
         for requests in COUNTS:
             count = 1 + requests // STREAMS if kind == "http2" else requests
             pid = os.fork()
             if not pid:
-                carry(octets[:count], kind)
+                carry(raw[:count], kind)
                 os._exit(0)  # Skip interpreter shutdown.
             print(pid, flush=True)
             if os.waitpid(pid, 0)[1]:

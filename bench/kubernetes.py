@@ -81,29 +81,29 @@ class Cluster:
     def __init__(
         self,
         programs: Path,
-        folder: Path,
+        directory: Path,
         host: str = "127.0.0.1",
         controllers: str = "endpointslice-controller",
     ) -> None:
-        self._programs, self._folder = programs, folder
+        self._programs, self._directory = programs, directory
         self._host, self._controllers = host, controllers
-        self.folder = folder
+        self.directory = directory
         self._commands: dict[str, list[str]] = {}
         self._children: dict[str, subprocess.Popen[bytes]] = {}
 
     async def __aenter__(self) -> Cluster:
         etcd, peer, api, manager = free_ports(4)
         self.url = f"https://{self._host}:{api}"
-        folder = self._folder
+        directory = self._directory
         subprocess.run(  # noqa: ASYNC221
-            ["openssl", "genrsa", "-out", folder / "sa.key", "2048"],
+            ["openssl", "genrsa", "-out", directory / "sa.key", "2048"],
             check=True,
             capture_output=True,
         )
-        (folder / "tokens.csv").write_text("all,all,1,system:masters\nreader,reader,2\n")
-        (folder / "token").write_text("reader")
+        (directory / "tokens.csv").write_text("all,all,1,system:masters\nreader,reader,2\n")
+        (directory / "token").write_text("reader")
         self.run(
-            "etcd", f"--data-dir={folder}/etcd", f"--listen-client-urls=http://127.0.0.1:{etcd}",
+            "etcd", f"--data-dir={directory}/etcd", f"--listen-client-urls=http://127.0.0.1:{etcd}",
             f"--advertise-client-urls=http://127.0.0.1:{etcd}", f"--listen-peer-urls=http://127.0.0.1:{peer}",
             f"--initial-advertise-peer-urls=http://127.0.0.1:{peer}",
             f"--initial-cluster=default=http://127.0.0.1:{peer}",
@@ -111,11 +111,11 @@ class Cluster:
         self.run(
             "kube-apiserver", f"--etcd-servers=http://127.0.0.1:{etcd}",
             f"--bind-address={self._host}", f"--advertise-address={self._host}",
-            f"--secure-port={api}", f"--cert-dir={folder}/certs",
-            f"--token-auth-file={folder}/tokens.csv", "--authorization-mode=RBAC",
+            f"--secure-port={api}", f"--cert-dir={directory}/certs",
+            f"--token-auth-file={directory}/tokens.csv", "--authorization-mode=RBAC",
             "--service-account-issuer=https://kubernetes.default.svc",
-            f"--service-account-key-file={folder}/sa.key",
-            f"--service-account-signing-key-file={folder}/sa.key",
+            f"--service-account-key-file={directory}/sa.key",
+            f"--service-account-signing-key-file={directory}/sa.key",
             "--service-cluster-ip-range=10.96.0.0/16",
             *(["--disable-admission-plugins=ServiceAccount"] if self._host == "127.0.0.1" else []),
             "--endpoint-reconciler-type=none",
@@ -136,13 +136,13 @@ class Cluster:
             "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
             "current-context": "x",
         }
-        (folder / "kubeconfig").write_text(json.dumps(config))
+        (directory / "kubeconfig").write_text(json.dumps(config))
         self.run(
-            "kube-controller-manager", f"--kubeconfig={folder}/kubeconfig",
+            "kube-controller-manager", f"--kubeconfig={directory}/kubeconfig",
             "--bind-address=127.0.0.1",
-            f"--secure-port={manager}", f"--cert-dir={folder}/certs-m", "--leader-elect=false",
-            f"--controllers={self._controllers}", f"--root-ca-file={folder}/certs/apiserver.crt",
-            f"--service-account-private-key-file={folder}/sa.key",
+            f"--secure-port={manager}", f"--cert-dir={directory}/certs-m", "--leader-elect=false",
+            f"--controllers={self._controllers}", f"--root-ca-file={directory}/certs/apiserver.crt",
+            f"--service-account-private-key-file={directory}/sa.key",
         )  # fmt: skip
         return self
 
@@ -154,7 +154,9 @@ class Cluster:
                 async with self._session.get("/readyz") as response:
                     if response.status == 200:
                         break
-            assert time.monotonic() < end, (self._folder / "kube-apiserver.log").read_text()[-2000:]
+            assert time.monotonic() < end, (self._directory / "kube-apiserver.log").read_text()[
+                -2000:
+            ]
             await asyncio.sleep(0.2)
 
     async def __aexit__(self, *_: object) -> None:
@@ -170,7 +172,7 @@ class Cluster:
 
     def start(self, name: str) -> None:
         """Start or restart a program."""
-        with (self._folder / f"{name}.log").open("ab") as log:
+        with (self._directory / f"{name}.log").open("ab") as log:
             self._children[name] = subprocess.Popen(self._commands[name], stdout=log, stderr=log)
 
     def signal(self, name: str, number: int) -> None:
@@ -255,9 +257,9 @@ async def accord(
 ) -> AsyncIterator[tuple[int, Path, int]]:
     """Run an instance; yield its port, its access log and its process."""
     port, admin = free_ports(2)
-    folder = cluster.folder / name
-    folder.mkdir()
-    config = folder / "lb.toml"
+    directory = cluster.directory / name
+    directory.mkdir()
+    config = directory / "lb.toml"
     config.write_text(f"""
 [node]
 name = "{name}"
@@ -270,14 +272,14 @@ address = "127.0.0.1:{admin}"
 output = "access.log"
 [kubernetes]
 server = "{cluster.url}"
-ca = "{cluster.folder}/certs/apiserver.crt"
-token_file = "{cluster.folder}/token"
+ca = "{cluster.directory}/certs/apiserver.crt"
+token_file = "{cluster.directory}/token"
 [listener.web]
 address = "127.0.0.1:{port}"
 upstream = "web"
 {upstreams}
 """)
-    with (folder / "log").open("wb") as log:
+    with (directory / "log").open("wb") as log:
         command = [sys.executable, "-m", "lb.cli", "run", "-c", str(config)]
         running = subprocess.Popen(  # noqa: ASYNC220
             command, stdout=log, stderr=log, env={**os.environ, "PYTHONPATH": str(ROOT)}
@@ -290,9 +292,9 @@ upstream = "web"
                     async with session.get(f"http://127.0.0.1:{admin}/readyz") as answer:
                         if answer.status == 200:
                             break
-                assert time.monotonic() < end, (folder / "log").read_text()[-2000:]
+                assert time.monotonic() < end, (directory / "log").read_text()[-2000:]
                 await asyncio.sleep(0.1)
-        yield port, folder / "access.log", running.pid
+        yield port, directory / "access.log", running.pid
     finally:
         running.terminate()
         running.wait()
@@ -470,7 +472,7 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
 
     async with accord(cluster, "outages", upstream, dns.address) as (port, log, _):
         config = log.with_name("lb.toml")
-        token = cluster.folder / "token"
+        token = cluster.directory / "token"
         cluster.signal("kube-apiserver", signal.SIGSTOP)
         await see("the API server stands still", "API server did not respond", 100)
         cluster.signal("kube-apiserver", signal.SIGKILL)
@@ -517,8 +519,8 @@ async def measure(options: argparse.Namespace) -> None:
     ip("link", "set", "nobody", "up", "arp", "off")
     ip("addr", "add", "10.76.0.1/32", "dev", "nowhere")
     ip("route", "add", "10.77.0.0/16", "dev", "nowhere", "src", "10.76.0.1")
-    with tempfile.TemporaryDirectory() as folder, DnsServer(ttl=options.ttl) as dns:
-        async with Cluster(options.bin.resolve(), Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, DnsServer(ttl=options.ttl) as dns:
+        async with Cluster(options.bin.resolve(), Path(directory)) as cluster:
             for name in ("shop", "many"):
                 await cluster.ask("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
                 roles = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{name}"

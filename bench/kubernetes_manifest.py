@@ -72,14 +72,14 @@ addresses = itertools.count(11)
 class Container:
     """One pod's process, probed and terminated as a kubelet would."""
 
-    def __init__(self, cluster: Cluster, folder: Path, pod: Plain) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, pod: Plain) -> None:
         self._cluster, self._pod = cluster, pod
         self.name: str = pod["metadata"]["name"]
         self.uid: str = pod["metadata"]["uid"]
         self.address = f"10.77.0.{next(addresses)}"
         self._spec = pod["spec"]["containers"][0]
-        self._folder = folder
-        self._volumes = folder / f"{self.name}-{self.uid[:8]}"
+        self._directory = directory
+        self._volumes = directory / f"{self.name}-{self.uid[:8]}"
         self.ready = False
         self.restarts = 0
         self.ending = asyncio.Event()
@@ -122,7 +122,7 @@ class Container:
         for each in (config, account):
             each.mkdir(parents=True)
         claimed = [each for each in self._pod["spec"]["volumes"] if "persistentVolumeClaim" in each]
-        state = self._folder / f"disk-{self.name}" if claimed else self._volumes / "disk"
+        state = self._directory / f"disk-{self.name}" if claimed else self._volumes / "disk"
         state.mkdir(exist_ok=True)
         (self._volumes / "state").symlink_to(state)
         os.chown(state, 0, 900)
@@ -193,7 +193,7 @@ class Container:
             "-c",
         ]
         command = ["lb", "run", "-c", "/etc/lb/lb.toml"]  # The image's default command.
-        with (self._folder / f"{self.name}.log").open("ab") as log:
+        with (self._directory / f"{self.name}.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *words,
                 CONTAINER,
@@ -293,8 +293,8 @@ class Container:
 class Kubelet:
     """Manages the pods of the single node and the DNS names of the headless Service."""
 
-    def __init__(self, cluster: Cluster, folder: Path, dns: DnsServer) -> None:
-        self._cluster, self._folder, self._dns = cluster, folder, dns
+    def __init__(self, cluster: Cluster, directory: Path, dns: DnsServer) -> None:
+        self._cluster, self._directory, self._dns = cluster, directory, dns
         self.containers: dict[str, Container] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -316,7 +316,7 @@ class Kubelet:
                 if uid in self.containers:
                     self.containers[uid].ending.set()
             elif uid not in self._running and "nodeName" in pod["spec"]:
-                container = self.containers[uid] = Container(self._cluster, self._folder, pod)
+                container = self.containers[uid] = Container(self._cluster, self._directory, pod)
                 self._running[uid] = asyncio.create_task(container.run())
         names: dict[tuple[str, str], list[str]] = {}
         for each in await slices_of(self._cluster, "lb-cluster"):
@@ -569,9 +569,9 @@ async def main_in_network(options: argparse.Namespace) -> None:
     ip("link", "set", "pods", "up")
     for address in (f"{HOST}/16", *(f"{each}/16" for each in BACKENDS)):
         ip("addr", "add", address, "dev", "pods")
-    folder = Path(tempfile.mkdtemp(prefix="kubernetes-"))
-    os.chmod(folder, 0o755)  # Pods do not run as root.
-    print(f"logs are in {folder}")
+    directory = Path(tempfile.mkdtemp(prefix="kubernetes-"))
+    os.chmod(directory, 0o755)  # Pods do not run as root.
+    print(f"logs are in {directory}")
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
@@ -581,7 +581,7 @@ async def main_in_network(options: argparse.Namespace) -> None:
 
     controllers = "*,-node-lifecycle-controller"
     with DnsServer(ttl=5, place=(HOST, 53)) as dns:
-        async with Cluster(options.bin.resolve(), folder, HOST, controllers) as cluster:
+        async with Cluster(options.bin.resolve(), directory, HOST, controllers) as cluster:
             for each in BACKENDS:
                 await asyncio.start_server(serve, each, 8080)
             node = {
@@ -612,10 +612,10 @@ async def main_in_network(options: argparse.Namespace) -> None:
             }
             await cluster.ask("POST", SLICES, slice_)
             cluster.run(
-                "kube-scheduler", f"--kubeconfig={folder}/kubeconfig", "--leader-elect=false"
+                "kube-scheduler", f"--kubeconfig={directory}/kubeconfig", "--leader-elect=false"
             )
             await apply(cluster, options.without_volumes)
-            kubelet = Kubelet(cluster, folder, dns)
+            kubelet = Kubelet(cluster, directory, dns)
             try:
                 await play(cluster, kubelet, options)
             finally:

@@ -1,4 +1,7 @@
-"""Controller memory after many writes of the maximum size. One of the measures of `cluster_vs_etcd.py`."""
+"""
+Controller memory after many writes of the maximum size. One of the measures of
+`cluster_vs_etcd.py`.
+"""
 
 from __future__ import annotations
 

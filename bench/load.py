@@ -61,13 +61,13 @@ def applications() -> Iterator[int]:
     backend = free_port()
     script = str(ROOT / "bench/sample_app.py")
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
-        folder = Path(name)
+        directory = Path(name)
         command = [sys.executable, script, str(backend)]
         for proxy in (
-            Proxy("applications", command, backend, folder / "applications.log"),
-            accord(folder, [backend], checkout_lb()),
+            Proxy("applications", command, backend, directory / "applications.log"),
+            accord(directory, [backend], checkout_lb()),
         ):
-            stack.enter_context(running(proxy, None, folder))
+            stack.enter_context(running(proxy, None, directory))
         yield proxy.port
 
 

@@ -21,12 +21,12 @@ from lb.config.load import load
 from lb.control.certificates import CertificateStore
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.shared_table import SharedTables
-from lb.ipc.shared_table import create as create_tables
-from lb.ipc.worker_config import plan, sources_of
+from lb.ipc.shared_table import create_table_memory as create_tables
+from lb.ipc.worker_config import build_worker_config, sources_by_digest
 from lb.model import Endpoint
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import Meters, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_memory
 
 GC_AFTER_OBJECTS = 50_000  # As in a worker.
 
@@ -37,18 +37,18 @@ async def serve(path: str) -> None:
     config = load(path, os.environ).config
     store = CertificateStore(time.time, lambda: None)
     await store.prepare(config)
-    store.follow(config)
-    meters, tables = Meters(create_memory()), SharedTables(create_tables(64))
+    store.activate(config)
+    meters, tables = MetricsWriter(create_memory()), SharedTables(create_tables(64))
     server = ProxyServer(loop, 0, 1, meters, random.Random(7), tables.table)
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     listeners = Listeners(loop, server)
-    plans = plan(config, "bench", "lb-00000000", store.current)
+    plans = build_worker_config(config, "bench", "lb-00000000", store.current)
     endpoints = {
         name: tuple(Endpoint(each.address, each.address) for each in upstream.backends or ())
         for name, upstream in config.upstream.items()
     }
     material = {name.removeprefix(TLS): pem for name, pem in store.current.parts.items()}
-    server.config.install(plans, endpoints, {}, material, None, sources_of(config))
+    server.config.install(plans, endpoints, {}, material, None, sources_by_digest(config))
     for listener in plans.listeners:
         for address in listener.addresses:
             host, _, port = address.rpartition(":")

@@ -49,7 +49,7 @@ def backend_config(folder: Path, ports: list[int]) -> str:
     return f"""
 {nginx_head(folder, "backend")}
 http {{
-  {nginx_folders(folder, "backend")}
+  {nginx_temp_paths(folder, "backend")}
   access_log off;
   default_type text/plain;
   keepalive_requests 1000000000;
@@ -75,7 +75,7 @@ error_log {folder}/{name}.error.log warn;
 events {{ worker_connections 4096; }}"""
 
 
-def nginx_folders(folder: Path, name: str) -> str:
+def nginx_temp_paths(folder: Path, name: str) -> str:
     """Return directives for private temporary directories; the defaults belong to another user."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     return "\n  ".join(f"{kind}_temp_path {folder}/{name}.{kind};" for kind in kinds)
@@ -116,7 +116,7 @@ def nginx(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
     config.write_text(f"""
 {nginx_head(folder, "nginx")}
 http {{
-  {nginx_folders(folder, "nginx")}
+  {nginx_temp_paths(folder, "nginx")}
   access_log {log} combined;
   keepalive_requests 1000000000;
   http2_max_concurrent_streams 128;

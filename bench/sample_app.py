@@ -9,7 +9,7 @@ WordPress follow their manuals.
 
 | path | response |
 |---|---|
-| `/NAME` | about 1 KiB, with the headers of one of `HEADS` |
+| `/NAME` | about 1 KiB, with the headers of one of `HEADER_BLOCKS` |
 | `/NAME/chunks` | the same in three chunks |
 | `/mixed` | each application in rotation |
 | `/1k`, `/64k` | identical headers each time |
@@ -29,7 +29,7 @@ from collections.abc import Iterator
 
 import uvloop
 
-HEADS = {
+HEADER_BLOCKS = {
     "django": """\
 Server: gunicorn
 Date: {date}
@@ -175,9 +175,9 @@ def chunk(data: bytes) -> bytes:
 
 def by_path() -> dict[bytes, Iterator[bytes]]:
     """Return an endless iterator of responses for each path."""
-    answers = {name: list(variants(head)) for name, head in HEADS.items()}
-    answers |= {f"{name}/chunks": list(variants(head, 3)) for name, head in HEADS.items()}
-    turns = zip(*(answers[name] for name in HEADS), strict=True)
+    answers = {name: list(variants(head)) for name, head in HEADER_BLOCKS.items()}
+    answers |= {f"{name}/chunks": list(variants(head, 3)) for name, head in HEADER_BLOCKS.items()}
+    turns = zip(*(answers[name] for name in HEADER_BLOCKS), strict=True)
     answers["mixed"] = list(itertools.chain.from_iterable(turns))
     for name, size in {"1k": 1024, "64k": 65536}.items():
         answers[name] = [whole(SAME.format(length=size), b"x" * size)]

@@ -47,7 +47,7 @@ def address_of(number: int, port: int) -> str:
 
 
 def config_of(
-    kind: str, count: int, folder: Path, ports: tuple[int, int, int], workers: int
+    kind: str, count: int, directory: Path, ports: tuple[int, int, int], workers: int
 ) -> str:
     """Return a config with many backends in one upstream, or many upstreams with one each."""
     listen, admin, backend = ports
@@ -62,7 +62,7 @@ def config_of(
     )
     return f"""
 [node]
-data_dir = "{folder}/data"
+data_dir = "{directory}/data"
 workers = {workers}
 shutdown_delay = "0s"
 drain_timeout = "1s"
@@ -141,14 +141,14 @@ async def timed(admin: int, *requests: bytes) -> tuple[float, float]:
     return took * 1000, longest * 1000
 
 
-async def measure(kind: str, count: int, folder: Path, lb: str, workers: int) -> str:
+async def measure(kind: str, count: int, directory: Path, lb: str, workers: int) -> str:
     """Return one row of the table."""
     with socket.create_server(("0.0.0.0", 0), backlog=4096) as backends:
         port = backends.getsockname()[1]
         accepting = asyncio.create_task(accept(backends))
         listen, admin = free_port(), free_port()
-        path = folder / f"{kind}-{count}.toml"
-        text = config_of(kind, count, folder / f"{kind}-{count}", (listen, admin, port), workers)
+        path = directory / f"{kind}-{count}.toml"
+        text = config_of(kind, count, directory / f"{kind}-{count}", (listen, admin, port), workers)
         path.write_text(text)
         began = time.monotonic()
         with running(path, lb) as process:
@@ -198,10 +198,10 @@ def main() -> int:
     print(HEAD)
     print("|---" * HEAD.count(" |") + "|")
     try:
-        with tempfile.TemporaryDirectory(prefix="lb-scale-") as folder:
+        with tempfile.TemporaryDirectory(prefix="lb-scale-") as directory:
             for kind in [words.only] if words.only else KINDS:
                 for size in map(int, words.sizes.split(",")):
-                    row = measure(kind, size, Path(folder), words.lb, words.workers)
+                    row = measure(kind, size, Path(directory), words.lb, words.workers)
                     print(asyncio.run(row), flush=True)
     except BenchError as error:
         print(error, file=sys.stderr)

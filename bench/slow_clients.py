@@ -17,7 +17,7 @@ import threading
 import time
 from pathlib import Path
 
-import proxy_configs as programs
+import proxy_configs
 
 SECONDS = 6.0
 STEPS = 60
@@ -88,22 +88,22 @@ def await_answer(port: int) -> None:
             time.sleep(0.1)
         else:
             return
-    raise programs.BenchError(f"no server responds on port {port}")
+    raise proxy_configs.BenchError(f"no server responds on port {port}")
 
 
 def measure(folder: Path, lb: str) -> None:
     """Print a row for each program."""
     (folder / "app.py").write_text(APP)
-    backend = programs.free_port()
+    backend = proxy_configs.free_port()
     gunicorn = [sys.executable, "-m", "gunicorn", "-w1", f"-b127.0.0.1:{backend}", "app:wsgi"]
     print("| | 60 kB up in 6 s | 40 MB down in 6 s |\n|---|---|---|")
     with subprocess.Popen(gunicorn, cwd=folder, stderr=subprocess.DEVNULL) as app:
         try:
             for name in ("nginx", "Accord", "Accord with a buffer"):
                 proxy = (
-                    programs.nginx(folder, [backend])
+                    proxy_configs.nginx(folder, [backend])
                     if name == "nginx"
-                    else programs.accord(folder, [backend], lb)
+                    else proxy_configs.accord(folder, [backend], lb)
                 )
                 if name.endswith("buffer"):
                     with (folder / "lb.toml").open("a") as config:
@@ -126,6 +126,6 @@ def measure(folder: Path, lb: str) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--lb", default=programs.checkout_lb(), help="the command to measure")
+    parser.add_argument("--lb", default=proxy_configs.checkout_lb(), help="the command to measure")
     with tempfile.TemporaryDirectory(prefix="bench-") as name:
         measure(Path(name), parser.parse_args().lb)

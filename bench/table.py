@@ -19,7 +19,7 @@ class Row:
     values: dict[str, float]
     least: bool = False
 
-    def verdict(self) -> str:
+    def result(self) -> str:
         """Return whether Accord meets the target, as text for the table."""
         value = self.values.get("accord")
         if self.aim is None or value is None:
@@ -62,7 +62,7 @@ class Table:
                 f"{row.values[name]:,.2f} {row.unit}" if name in row.values else ""
                 for name in names
             ]
-            lines.append(f"| {row.what} | {aim} | {' | '.join(values)} | {row.verdict()} |")
+            lines.append(f"| {row.what} | {aim} | {' | '.join(values)} | {row.result()} |")
         return "\n".join(lines)
 
 

@@ -53,19 +53,19 @@ def line_of(way: str, options: argparse.Namespace, port: int, backend: int) -> s
     return f"{install} && caddy/bin/caddy reverse-proxy --from http://127.0.0.1:{port} {to}"
 
 
-def first_answer(way: str, options: argparse.Namespace, backend: int) -> float:
+def time_first_response(way: str, options: argparse.Namespace, backend: int) -> float:
     """Return the seconds until the first proxied response."""
     port = free_port()
-    with tempfile.TemporaryDirectory(prefix="first-") as folder:
+    with tempfile.TemporaryDirectory(prefix="first-") as directory:
         empty = ("UV_CACHE_DIR", "MAMBA_ROOT_PREFIX", "CONDA_PKGS_DIRS", "XDG_CACHE_HOME", "HOME")
-        environ = {**os.environ, **{name: f"{folder}/{name}" for name in empty}}
+        environ = {**os.environ, **{name: f"{directory}/{name}" for name in empty}}
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
-        said = Path(folder, "said")
+        said = Path(directory, "said")
         began = time.monotonic()
         with said.open("wb") as out:
             process = subprocess.Popen(
                 ["sh", "-c", line_of(way, options, port, backend)],
-                cwd=folder,
+                cwd=directory,
                 env=environ,
                 stdin=subprocess.DEVNULL,
                 stdout=out,
@@ -94,12 +94,12 @@ def main() -> int:
     parser.add_argument("--python", default=sys.executable, help="that uvx takes for the wheel")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="backend-") as name:
-        folder, port = Path(name), free_port()
-        (folder / "backend.conf").write_text(backend_config(folder, [port]))
-        command = [program("nginx"), "-c", str(folder / "backend.conf"), "-p", name]
-        with running(Proxy("backend", command, port, folder / "backend.log"), None, folder):
+        directory, port = Path(name), free_port()
+        (directory / "backend.conf").write_text(backend_config(directory, [port]))
+        command = [program("nginx"), "-c", str(directory / "backend.conf"), "-p", name]
+        with running(Proxy("backend", command, port, directory / "backend.log"), None, directory):
             rounds = [
-                [first_answer(way, options, port) for way in options.only]
+                [time_first_response(way, options, port) for way in options.only]
                 for _ in range(options.rounds)
             ]
     print(f"| | seconds | x {options.only[0]} |\n|---|---:|---:|")

@@ -58,24 +58,28 @@ upstream = "app"
 """
 
 
-def commands(folder: Path, backend: int, python: Path) -> dict[str, Proxy]:
+def commands(directory: Path, backend: int, python: Path) -> dict[str, Proxy]:
     """Return each program as one process that serves in the foreground."""
-    pem = certificate(folder)
+    pem = certificate(directory)
     made = {
-        "nginx": nginx(folder, [backend], pem),
-        "haproxy": haproxy(folder, [backend], pem),
-        "accord": accord(folder, [backend], "", pem),
-        "accord-combined": accord(folder, [backend], "", pem, "accord-combined", "combined"),
+        "nginx": nginx(directory, [backend], pem),
+        "haproxy": haproxy(directory, [backend], pem),
+        "accord": accord(directory, [backend], "", pem),
+        "accord-combined": accord(directory, [backend], "", pem, "accord-combined", "combined"),
     }
-    (folder / "site").mkdir(exist_ok=True)
-    (folder / "site" / "1k").write_bytes(b"x" * 1024)
+    (directory / "site").mkdir(exist_ok=True)
+    (directory / "site" / "1k").write_bytes(b"x" * 1024)
     for proxy in (each for name, each in made.items() if name != "haproxy"):
         port = proxy.inside_port = free_port()
         if proxy.name == "nginx":
-            change(folder / "nginx.conf", "upstream app", BY_NGINX.format(folder=folder, port=port))
+            change(
+                directory / "nginx.conf",
+                "upstream app",
+                BY_NGINX.format(folder=directory, port=port),
+            )
         else:
             with Path(proxy.command[-1]).open("a") as file:
-                file.write(BY_ACCORD.format(folder=folder, port=port))
+                file.write(BY_ACCORD.format(folder=directory, port=port))
     made["nginx"].command += ["-g", "master_process off;"]
     for name in ("accord", "accord-combined"):
         worker = Path(__file__).with_name("one_worker.py")
@@ -85,9 +89,9 @@ def commands(folder: Path, backend: int, python: Path) -> dict[str, Proxy]:
     return made
 
 
-def start(proxy: Proxy, folder: Path) -> subprocess.Popen[bytes]:
+def start(proxy: Proxy, directory: Path) -> subprocess.Popen[bytes]:
     """Start a program under Valgrind."""
-    out = folder / f"{proxy.name}.callgrind"
+    out = directory / f"{proxy.name}.callgrind"
     # Startup is faster without instrumentation. Each dump must be readable on its own.
     options = ["--instr-atstart=no", "--compress-strings=no"]
     command = [
@@ -97,12 +101,12 @@ def start(proxy: Proxy, folder: Path) -> subprocess.Popen[bytes]:
         f"--callgrind-out-file={out}",
         *proxy.command,
     ]
-    with proxy.log.open("ab") as log, (folder / f"{proxy.name}.stderr").open("wb") as errors:
+    with proxy.log.open("ab") as log, (directory / f"{proxy.name}.stderr").open("wb") as errors:
         environment = {**os.environ, **proxy.environment}
-        return subprocess.Popen(command, stdout=log, stderr=errors, env=environment, cwd=folder)
+        return subprocess.Popen(command, stdout=log, stderr=errors, env=environment, cwd=directory)
 
 
-def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], folder: Path) -> None:
+def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], directory: Path) -> None:
     """Wait for the first response."""
     end = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < end and process.poll() is None:
@@ -111,7 +115,7 @@ def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], folder: Path) -> 
             tell(process.pid, "--instr=on")
             return
         time.sleep(0.1)
-    said = (folder / f"{proxy.name}.stderr").read_text()
+    said = (directory / f"{proxy.name}.stderr").read_text()
     raise BenchError(f"{proxy.name} does not answer:\n{said}")
 
 
@@ -146,12 +150,12 @@ def write_log(proxy: Proxy, pid: int) -> None:
         ask("/1k", proxy.port, 1)  # The flush is done once this request returns.
 
 
-def door_of(proxy: Proxy, door: str) -> int:
+def listener_port(proxy: Proxy, listener: str) -> int:
     """Return the port of the named listener."""
-    if door == "inside":
+    if listener == "inside":
         return proxy.inside_port
-    doors = {"tls": proxy.tls_port, "fields": proxy.fields_port, "http2": proxy.http2_port}
-    return doors.get(door) or proxy.port
+    ports = {"tls": proxy.tls_port, "fields": proxy.fields_port, "http2": proxy.http2_port}
+    return ports.get(listener) or proxy.port
 
 
 def tell(pid: int, what: str) -> None:
@@ -178,28 +182,28 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         if given.keep:
             given.keep.mkdir(parents=True, exist_ok=True)
-        folder = given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directory = given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         backend = free_port()
         script = str(Path(__file__).with_name("sample_app.py"))
         stack.callback(stop, subprocess.Popen([sys.executable, script, str(backend)]))
-        made = commands(folder.resolve(), backend, given.python)
-        running = {name: start(made[name], folder) for name in names}
+        made = commands(directory.resolve(), backend, given.python)
+        running = {name: start(made[name], directory) for name in names}
         for process in running.values():
             stack.callback(stop, process)
         for name, process in running.items():
-            wait_ready(made[name], process, folder)
+            wait_ready(made[name], process, directory)
         print(f"| thousands of instructions | {' | '.join(names)} |")
         print("|---|" + "---:|" * len(names))
         pool = stack.enter_context(ThreadPoolExecutor(len(names)))
-        for title, door, visit in wanted:
+        for title, listener, visit in wanted:
             counts = [
                 pool.submit(
                     count,
                     made[name],
                     running[name].pid,
                     visit,
-                    door_of(made[name], door),
-                    folder / f"{name}.callgrind",
+                    listener_port(made[name], listener),
+                    directory / f"{name}.callgrind",
                 )
                 for name in names
             ]

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final
 
-from lb.support.linux import journal_reads
+from lb.support.linux import is_journal_stream
 
 
 class ExitCode(IntEnum):
@@ -53,7 +53,7 @@ class AccordError(Exception):
         self.hint = hint
 
     @property
-    def brief(self) -> str:
+    def summary(self) -> str:
         """The first line of the message, for logs and tables."""
         return self.message.partition("\n")[0]
 
@@ -88,22 +88,22 @@ class StartError(OperatorError):
     exit_status = ExitCode.CANNOT_START
 
 
-class OurError(AccordError):
+class InternalError(AccordError):
     """An internal invariant is violated. This is a bug, and is logged with its traceback."""
 
 
-def reason_of(error: BaseException) -> str:
+def error_reason(error: BaseException) -> str:
     """Return a readable reason for an error: its `strerror` if it has one, without the errno."""
     return getattr(error, "strerror", None) or str(error)
 
 
-def told(error: AccordError) -> str:
+def format_cli_error(error: AccordError) -> str:
     """Format an error and its hint for stderr."""
     text = error.message.rstrip("\n")
     if "\n" not in text:  # Only config errors have several lines, and they give their own location.
         text = f"lb: {text}"
     if error.hint:
         text = f"{text}\n    {error.hint}"
-    if journal_reads(2):  # Mark each line with the error priority; see sd-daemon(3).
+    if is_journal_stream(2):  # Mark each line with the error priority; see sd-daemon(3).
         text = "\n".join(f"<3>{line}" for line in text.splitlines())
     return text

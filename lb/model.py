@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal
 
-from lb.support import fast_dataclass as frozen
+from lb.support import fast_dataclass
 
-ElectionRule = Literal["raft", "paxos"]  # The cluster's election algorithm.
+ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm.
 
 HTTPS = "https://"  # The address prefix of a backend that uses TLS.
 PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
-BY_HOST = "host"  # As a TLS server name: use each request's Host.
-_SITE = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
+SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
+_HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
 
 
 class State(StrEnum):
@@ -47,7 +47,7 @@ FAILING: Final = frozenset({Health.UNHEALTHY, Health.STARTING})
 REPORTED_HEALTHS: Final = tuple(each for each in Health if each is not Health.STARTING)
 
 
-@frozen.dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Endpoint:
     """
     One address of a backend, to which workers connect.
@@ -80,26 +80,28 @@ def endpoint_id(address: str, host: str) -> str:
     return f"{address} ({host})" if host else address
 
 
-def authority_of(address: str, host: str) -> str:
+def endpoint_authority(address: str, host: str) -> str:
     """Return the Host value that names an endpoint itself (RFC 9110 7.2)."""
     if address.startswith("unix:"):
         return "localhost"
-    where = address.removeprefix(HTTPS)
+    authority = address.removeprefix(HTTPS)
     if host:
-        where = f"{host}:{where.rpartition(':')[2]}"
-    if "%" in where and "]" in where:  # The zone of fe80::1%eth0 is valid on this machine only.
-        where = where[: where.find("%")] + where[where.rfind("]") :]
-    return where.removesuffix(":443" if address.startswith(HTTPS) else ":80")
+        authority = f"{host}:{authority.rpartition(':')[2]}"
+    if (
+        "%" in authority and "]" in authority
+    ):  # The zone of fe80::1%eth0 is valid on this machine only.
+        authority = authority[: authority.find("%")] + authority[authority.rfind("]") :]
+    return authority.removesuffix(":443" if address.startswith(HTTPS) else ":80")
 
 
-def server_name_of(address: str, host: str) -> str:
+def endpoint_server_name(address: str, host: str) -> str:
     """Return the default name for SNI and for verifying an endpoint's certificate."""
     return host or address.removeprefix(HTTPS).rpartition(":")[0].strip("[]").partition("%")[0]
 
 
-def site_in(host: bytes) -> str:
+def sni_from_host(host: bytes) -> str:
     """Return the SNI name for a Host value, or "" if it has no usable name."""
-    match = _SITE.fullmatch(host)
+    match = _HOST_NAME.fullmatch(host)
     return match[1].decode().lower() if match is not None else ""
 
 
@@ -135,7 +137,7 @@ class UpstreamTls:
     TLS settings for `https://` backends.
 
     Attributes:
-        name: Overrides the name for SNI and verification. `BY_HOST` uses the request's Host.
+        name: Overrides the name for SNI and verification. `SNI_FROM_HOST` uses the request's Host.
         ca: The digest of the CA bundle, or "" for the system's CAs.
         certificate: The digest of the client certificate, or "" for none.
     """

@@ -111,13 +111,13 @@ def public_name(stored: str) -> str:
     return STORED.get(stored, str(stored))
 
 
-def renamed(old: str, new: str) -> str:
+def rename_message(old: str, new: str) -> str:
     """Return the error message for an old name."""
     return f'"{old}{_WAS_RENAMED}{new}"'
 
 
-def reports_rename(message: str) -> bool:
-    """Return whether an error message was made by `renamed`."""
+def is_rename_message(message: str) -> bool:
+    """Return whether an error message was made by `rename_message`."""
     return _WAS_RENAMED in message
 
 
@@ -133,15 +133,17 @@ def new_config_key(path: Sequence[str | int]) -> str | None:
 
 def new_command(words: Sequence[str]) -> str | None:
     """Return a command (the words after `lb`) in its new spelling, or None if nothing changed."""
-    return _rewritten(words, COMMANDS, " ")
+    return _rewrite_prefixes(words, COMMANDS, " ")
 
 
 def new_api_path(path: str) -> str | None:
     """Return an admin API path in its new spelling, or None if nothing changed."""
-    return _rewritten(path.split("/"), API_PATHS, "/")
+    return _rewrite_prefixes(path.split("/"), API_PATHS, "/")
 
 
-def _rewritten(given: Sequence[str], prefixes: Mapping[str, str], separator: str) -> str | None:
+def _rewrite_prefixes(
+    given: Sequence[str], prefixes: Mapping[str, str], separator: str
+) -> str | None:
     """Apply every matching prefix in order, so that a renamed parent and child are both fixed."""
     parts = list(given)
     for old, new in prefixes.items():

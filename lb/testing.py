@@ -23,15 +23,15 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, ParamSpec
 
-from lb.config.plugin_settings import check
+from lb.config.plugin_settings import check_settings
 from lb.errors import OperatorError
-from lb.http.client_info import ClientInfo, direct
+from lb.http.client_info import ClientInfo, direct_client
 from lb.http.headers import Headers
-from lb.http.local_reply import BODILESS, Reply, body_of, has_body
-from lb.http.message import RequestHead, made_head
-from lb.http1.parser import read_request_head, read_response_head
+from lb.http.local_reply import BODILESS, Reply, has_body, reply_body
+from lb.http.message import RequestHead, head_from_pairs
+from lb.http1.parser import parse_request_head, parse_response_head
 from lb.plugin.api import Count, Plugin, Request, Response, Result, Table, Transform, Try
-from lb.plugin.loader import configure, load, plugin_in
+from lb.plugin.loader import build_config, find_plugin_class, load_source
 
 __all__ = ["FakeContext", "Got", "Outcome", "Sent", "call", "call_async", "make"]
 
@@ -138,23 +138,23 @@ class Outcome:
 
 
 @dataclass
-class Origin:
+class FakeRequestSource:
     """A fake `RequestSource`, from which a `Request` reads its data."""
 
     head: RequestHead
     client_info: ClientInfo
-    place: tuple[str, str, str]
+    route_labels: tuple[str, str, str]
     request_id: bytes
     backends: tuple[str, ...]
 
     def backend_keys(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(map(_key_of, self.backends)))
+        return tuple(dict.fromkeys(map(_backend_key, self.backends)))
 
     def endpoint_names(self) -> tuple[str, ...]:
         return self.backends
 
 
-def _key_of(endpoint: str) -> str:
+def _backend_key(endpoint: str) -> str:
     """Return the key of the backend that an endpoint belongs to."""
     return endpoint.rpartition(" ")[0] or endpoint
 
@@ -169,14 +169,14 @@ def make(
 
     Raises OperatorError if the plugin rejects the settings.
     """
-    cls = plugin if isinstance(plugin, type) else _class_in(Path(plugin))
-    values = check(cls, config or {})
+    cls = plugin if isinstance(plugin, type) else _load_plugin_class(Path(plugin))
+    values = check_settings(cls, config or {})
     if isinstance(values, list):
         first = values[0]
         raise OperatorError(f"{'.'.join(map(str, first['loc'])) or cls.name}: {first['msg']}")
-    made = cls(configure(cls, values), context or FakeContext())
-    made.start()
-    return made
+    instance = cls(build_config(cls, values), context or FakeContext())
+    instance.start()
+    return instance
 
 
 async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
@@ -206,62 +206,64 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     Use `call` if no event loop is running, and `call_async` for plugins that keep connections open
     between calls.
     """
-    bench = context or FakeContext()
-    made = plugin if isinstance(plugin, Plugin) else make(plugin, config, bench)
+    ctx = context or FakeContext()
+    instance = plugin if isinstance(plugin, Plugin) else make(plugin, config, ctx)
     head = request_head(request, body)
-    origin = Origin(
-        head, direct(client, scheme.encode()), ("web", route, upstream), b"test-1", backends
+    source = FakeRequestSource(
+        head, direct_client(client, scheme.encode()), ("web", route, upstream), b"test-1", backends
     )
-    outcome = await _call(made, Request(origin), origin, (body, response, response_body))
-    if isinstance(made.ctx, FakeContext):
-        await made.ctx.settle()
+    outcome = await _run_hooks(instance, Request(source), source, (body, response, response_body))
+    if isinstance(instance.ctx, FakeContext):
+        await instance.ctx.settle()
     return outcome
 
 
-def _at_once(work: Callable[P, Coroutine[Any, Any, Outcome]]) -> Callable[P, Outcome]:
+def _make_sync(work: Callable[P, Coroutine[Any, Any, Outcome]]) -> Callable[P, Outcome]:
     """Wrap a coroutine function so that each call runs in a new event loop."""
 
     @wraps(work)
-    def call(*words: P.args, **named: P.kwargs) -> Outcome:
-        return asyncio.run(work(*words, **named))
+    def call(*args: P.args, **kwargs: P.kwargs) -> Outcome:
+        return asyncio.run(work(*args, **kwargs))
 
     return call
 
 
-call = _at_once(call_async)
+call = _make_sync(call_async)
 
 
-async def _call(
-    plugin: Plugin[Any], req: Request, origin: Origin, rest: tuple[Any, str, Any]
+async def _run_hooks(
+    plugin: Plugin[Any], req: Request, source: FakeRequestSource, rest: tuple[Any, str, Any]
 ) -> Outcome:
     body, response, response_body = rest
-    asked = await _waited(_hook(plugin, "on_request", req))
+    local_reply = await _maybe_await(_call_hook(plugin, "on_request", req))
     sent = None
     endpoint = ""
-    if asked is None:
-        sent = _sent(req, _through(req.transforms, body))
-        usable = [each for each in origin.backends if not {each, _key_of(each)} & req.forbidden]
-        preferred = [each for each in usable if req.preferred in (each, _key_of(each))]
+    if local_reply is None:
+        sent = _build_sent_request(req, _apply_transforms(req.transforms, body))
+        usable = [
+            each for each in source.backends if not {each, _backend_key(each)} & req.forbidden
+        ]
+        preferred = [each for each in usable if req.preferred in (each, _backend_key(each))]
         endpoint = next(iter(preferred or usable), "")
         if not endpoint:
-            asked = Reply(503, "no_backend")
-    backend = _key_of(endpoint)
-    res, data = _response(asked, response, response_body, endpoint, req.method)
-    changed = await _waited(_hook(plugin, "on_response", req, res))
+            local_reply = Reply(503, "no_backend")
+    backend = _backend_key(endpoint)
+    res, data = _build_response(local_reply, response, response_body, endpoint, req.method)
+    changed = await _maybe_await(_call_hook(plugin, "on_response", req, res))
     if changed is not None:
-        asked = changed
-        res, data = _response(changed, response, b"", "", req.method)
-    pieces = _through(res.transforms, data if res.has_body else b"")
-    got = Got(res.status, res.headers, b"".join(pieces), pieces)
-    cause = asked.outcome if asked is not None else "ok"
+        local_reply = changed
+        res, data = _build_response(changed, response, b"", "", req.method)
+    chunks = _apply_transforms(res.transforms, data if res.has_body else b"")
+    got = Got(res.status, res.headers, b"".join(chunks), chunks)
+    cause = local_reply.outcome if local_reply is not None else "ok"
     tries = (Try(backend, cause, 0.0, 0.001),) if backend else ()
-    end = Result(got.status, cause, 0.001, 0, len(got.body), backend, origin.place[2], tries)
-    _hook(plugin, "on_finish", req, end)
-    return Outcome(asked, sent, got, req.state)
+    end = Result(got.status, cause, 0.001, 0, len(got.body), backend, source.route_labels[2], tries)
+    _call_hook(plugin, "on_finish", req, end)
+    return Outcome(local_reply, sent, got, req.state)
 
 
-def _sent(req: Request, pieces: list[bytes]) -> Sent:
-    body = b"".join(pieces) if req.new_body is None else req.new_body
+def _build_sent_request(req: Request, chunks: list[bytes]) -> Sent:
+    body = b"".join(chunks) if req.new_body is None else req.new_body
     return Sent(
         req.method,
         req.target,
@@ -274,21 +276,21 @@ def _sent(req: Request, pieces: list[bytes]) -> Sent:
     )
 
 
-def _hook(plugin: Plugin[Any], name: str, *arguments: Any) -> Any:
+def _call_hook(plugin: Plugin[Any], name: str, *arguments: Any) -> Any:
     hook = getattr(plugin, name, None)
     return None if hook is None else hook(*arguments)
 
 
-async def _waited(value: Any) -> Any:
+async def _maybe_await(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-def _through(transforms: tuple[Transform, ...], body: bytes | list[bytes]) -> list[bytes]:
+def _apply_transforms(transforms: tuple[Transform, ...], body: bytes | list[bytes]) -> list[bytes]:
     """Pass a body through each transform in turn, chunk by chunk."""
-    pieces = [body] if isinstance(body, bytes) else list(body)
+    chunks = [body] if isinstance(body, bytes) else list(body)
     for each in transforms:
-        pieces = [each.chunk(piece) for piece in pieces if piece] + [each.end()]
-    return [piece for piece in pieces if piece]
+        chunks = [each.chunk(piece) for piece in chunks if piece] + [each.end()]
+    return [piece for piece in chunks if piece]
 
 
 def request_head(text: str, body: bytes | list[bytes] = b"") -> RequestHead:
@@ -302,29 +304,29 @@ def request_head(text: str, body: bytes | list[bytes] = b"") -> RequestHead:
     if body and not names & {"content-length", "transfer-encoding"}:
         size = len(body) if isinstance(body, bytes) else sum(map(len, body))
         fields.append(f"Content-Length: {size}")
-    octets = "".join(f"{line}\r\n" for line in (first, *fields, "")).encode("latin-1")
-    return read_request_head(octets, None, LINE_MAX, FIELDS_MAX)
+    raw = "".join(f"{line}\r\n" for line in (first, *fields, "")).encode("latin-1")
+    return parse_request_head(raw, None, LINE_MAX, FIELDS_MAX)
 
 
-def _response(
+def _build_response(
     reply: Reply | None, text: str, body: Any, endpoint: str, method: str
 ) -> tuple[Response, Any]:
     if reply is not None:
-        data = body_of(reply)
-        made = made_head(reply.status, reply.headers, len(data))
+        data = reply_body(reply)
+        made = head_from_pairs(reply.status, reply.headers, len(data))
         return Response(made, "", has_body(reply, method.encode())), data
     first, *fields = text.split("\n")
     lines = (f"HTTP/1.1 {first}", *fields, "")
-    head = read_response_head("".join(f"{line}\r\n" for line in lines).encode("latin-1"), None)
+    head = parse_response_head("".join(f"{line}\r\n" for line in lines).encode("latin-1"), None)
     known = head.fields
     if known.length < 0 and isinstance(body, bytes) and not known.chunked:
         known.length = len(body)
     with_body = method != "HEAD" and head.status not in BODILESS
-    return Response(head, _key_of(endpoint), with_body, endpoint), body
+    return Response(head, _backend_key(endpoint), with_body, endpoint), body
 
 
-def _class_in(path: Path) -> type[Plugin[Any]]:
-    cls = plugin_in(load(path.stem, path.read_bytes(), str(path)))
+def _load_plugin_class(path: Path) -> type[Plugin[Any]]:
+    cls = find_plugin_class(load_source(path.stem, path.read_bytes(), str(path)))
     if cls is None:
         raise OperatorError(f"{path} does not define a plugin", "define a subclass of Plugin")
     return cls

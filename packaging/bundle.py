@@ -68,7 +68,7 @@ main()
 """
 
 
-def folder(wheel: Path) -> Path:
+def build_bundle(wheel: Path) -> Path:
     """Assemble the bundle with `wheel` installed, and return its directory."""
     top = WORK / f"accord-lb-{version()}"
     shutil.rmtree(top, ignore_errors=True)

@@ -62,13 +62,13 @@ class Backend(BaseHTTPRequestHandler):
 def prove(command: Sequence[str]) -> str:
     """Test the `lb` that `command` starts. Return its version, or fail with its output."""
     with ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        bare = Path(folder, "bin")
+        directory = stack.enter_context(tempfile.TemporaryDirectory())
+        bare = Path(directory, "bin")
         bare.mkdir()
         for name in ("sh", "env", "dirname", "readlink"):
             (bare / name).symlink_to(f"/usr/bin/{name}")
-        Path(folder, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
-        environ = {"PATH": str(bare), "HOME": folder, "LANG": "C.UTF-8"}
+        Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
+        environ = {"PATH": str(bare), "HOME": directory, "LANG": "C.UTF-8"}
 
         def lb(*words: str) -> str:
             done = subprocess.run(
@@ -76,7 +76,7 @@ def prove(command: Sequence[str]) -> str:
                 capture_output=True,
                 text=True,
                 env=environ,
-                cwd=folder,
+                cwd=directory,
                 check=False,
                 timeout=READY_SECONDS_MAX,
             )
@@ -92,12 +92,12 @@ def prove(command: Sequence[str]) -> str:
         Thread(target=backend.serve_forever, daemon=True).start()
         stack.callback(backend.shutdown)
         port, admin = free_ports(2)
-        config = Path(folder, "lb.toml")
-        text = CONFIG.format(folder=folder, port=port, admin=admin, backend=backend.server_port)
+        config = Path(directory, "lb.toml")
+        text = CONFIG.format(folder=directory, port=port, admin=admin, backend=backend.server_port)
         config.write_text(text)
-        log = stack.enter_context(Path(folder, "log").open("w+"))
+        log = stack.enter_context(Path(directory, "log").open("w+"))
         running = subprocess.Popen(
-            [*command, "run", "-c", str(config)], env=environ, cwd=folder, stdout=log, stderr=log
+            [*command, "run", "-c", str(config)], env=environ, cwd=directory, stdout=log, stderr=log
         )
         try:
             wait_for(port, "/", 200, running, Path(log.name))

@@ -63,7 +63,7 @@ def main() -> None:
         laid_out = bundle.folder(wheels[bundle.PYTHON])
         archive = OUT / f"{laid_out.name}-linux-{os.uname().machine}.tar.gz"
         archive.write_bytes(packed(laid_out, f"{laid_out.name}/"))
-        proofs[archive] = prove_folder(archive)
+        proofs[archive] = verify_bundle(archive)
         if shutil.which("apt-get"):
             file = bundle.image(laid_out)
             proofs[file] = prove_within(WORK / "image", f"/{bundle.HOME}/python/bin/python3")
@@ -87,10 +87,10 @@ def found_pythons() -> dict[str, Path]:
         named.append(Path(sys.executable))
     if not named:
         for number in PYTHONS:
-            folder = ROOT / "out/pythons" / number
-            named.append(folder / "bin/python")
+            directory = ROOT / "out/pythons" / number
+            named.append(directory / "bin/python")
             if not named[-1].exists():
-                named_so = ("--prefix", folder, "--channel", "conda-forge", f"python={number}")
+                named_so = ("--prefix", directory, "--channel", "conda-forge", f"python={number}")
                 run("micromamba", "create", "--yes", "--quiet", *named_so)
     code = "import sys; print('%d.%d' % sys.version_info[:2])"
     return {run(path, "-c", code).strip(): path for path in named}
@@ -98,11 +98,11 @@ def found_pythons() -> dict[str, Path]:
 
 def environment(name: str, python: Path, *requirements: str | Path) -> Path:
     """Create a virtual environment with only `requirements`, and return its Python."""
-    folder = WORK / name
-    shutil.rmtree(folder, ignore_errors=True)
-    run(python, "-m", "venv", "--without-pip", folder)
-    install(folder / "bin/python", *requirements)
-    return folder / "bin/python"
+    directory = WORK / name
+    shutil.rmtree(directory, ignore_errors=True)
+    run(python, "-m", "venv", "--without-pip", directory)
+    install(directory / "bin/python", *requirements)
+    return directory / "bin/python"
 
 
 def pinned(name: str) -> list[str]:
@@ -172,7 +172,7 @@ def prove_debian(package: Path) -> str:
     return prove_within(root, "/usr/lib/accord-lb/bin/python")
 
 
-def prove_folder(archive: Path) -> str:
+def verify_bundle(archive: Path) -> str:
     """Unpack the bundle outside its build directory, and smoke-test it."""
     return prove([str(unpack(archive) / "lb")])
 

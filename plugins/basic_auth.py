@@ -24,8 +24,8 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
-from lb.net.admission import Admission
-from lb.net.ip import network_of
+from lb.net.admission import AdmissionQueue
+from lb.net.ip import client_network
 from lb.plugin import (
     Duration,
     HeaderName,
@@ -43,12 +43,12 @@ from lb.plugin import (
 from lb.plugin.external import follow, library, read_file, set_or_remove
 from lb.plugin.md5_crypt import MAGIC, matches
 
-REMEMBERED_MAX: Final = 10_000  # Cached valid credentials per worker.
-LATELY_S: Final = 86_400.0  # How long verified credentials have priority in the queue.
-WAITING_MAX: Final = 32  # Queue length. When it is full, the client with most entries gets a 503.
+CACHE_SIZE: Final = 10_000  # Cached valid credentials per worker.
+PRIORITY_TTL_S: Final = 86_400.0  # How long verified credentials have priority in the queue.
+QUEUE_MAX: Final = 32  # Queue length. When it is full, the client with most entries gets a 503.
 WAIT_S = 20.0  # Maximum wait for a verification; a hook may take 30 s. Not Final: tests patch it.
 RETRY_AFTER_S: Final = 2
-SAID_EVERY_S: Final = 10.0  # Minimum interval between logged verification errors.
+LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged verification errors.
 CREDENTIALS_MAX: Final = 2_048  # Longer Authorization values are rejected.
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 BCRYPT_BYTES: Final = 72  # bcrypt uses only this many bytes of a password.
@@ -64,13 +64,13 @@ Users = dict[bytes, str]
 
 
 @dataclass(eq=False)
-class _Look:
-    """A pending password verification. `verdict` resolves to None if it could not be run."""
+class _Verification:
+    """A pending password verification. `result` resolves to None if it could not be run."""
 
     hash: str
     password: bytes
     proof: bytes  # b"" for an unknown user
-    verdict: asyncio.Future[bool | None]
+    result: asyncio.Future[bool | None]
 
 
 class BasicAuth(Plugin["BasicAuth.Config"]):
@@ -111,7 +111,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             if self.user_header is not None:
                 Headers(b"", b"").set(self.user_header, "")
             for name, hash_ in self.users.items():
-                _judge(name, hash_, f"users.{name}")
+                _validate_user(name, hash_, f"users.{name}")
 
     def start(self) -> None:
         """Load the users and create the thread pool."""
@@ -119,13 +119,13 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self.identity_headers = (config.user_header,) if config.user_header is not None else ()
         self._allowed = Networks(config.allow)
         self._key = secrets.token_bytes(32)
-        self._good: dict[bytes, tuple[str, float]] = {}
-        # The time of the last successful verification in any worker, keyed by `_proof`.
-        self._right = self.ctx.table("right")
-        self._running: dict[bytes, _Look] = {}
-        self._waiting: Admission[_Look] = Admission(WAITING_MAX)
-        self._free = config.max_concurrent
-        self._said = -SAID_EVERY_S
+        self._cache: dict[bytes, tuple[str, float]] = {}
+        # The time of the last successful verification in any worker, keyed by `_password_digest`.
+        self._verified_at = self.ctx.table("right")
+        self._running: dict[bytes, _Verification] = {}
+        self._queue: AdmissionQueue[_Verification] = AdmissionQueue(QUEUE_MAX)
+        self._free_threads = config.max_concurrent
+        self._logged_at = -LOG_INTERVAL_S
         self._pool = ThreadPoolExecutor(config.max_concurrent, "lb-basic-auth")
         self._verified = self.ctx.count("verified")
         self._refused = self.ctx.count("refused")
@@ -135,23 +135,23 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._challenge = reply(401, fields)
         self._too_many = reply(503, {"Retry-After": str(RETRY_AFTER_S)}, outcome="resource_limited")
         if config.file:
-            follow(self, config.file, self._read, "the previous user list")
+            follow(self, config.file, self._load_file, "the previous user list")
         else:
-            self._take({name.encode(): hash_ for name, hash_ in config.users.items()})
+            self._set_users({name.encode(): hash_ for name, hash_ in config.users.items()})
 
     def stop(self) -> None:
         """Cancel queued verifications and shut down the thread pool."""
-        while (look := self._waiting.call()) is not None:
-            look.verdict.cancel()
+        while (check := self._queue.dequeue()) is not None:
+            check.result.cancel()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def _read(self) -> None:
-        self._take(_users_in(self.config.file))
+    def _load_file(self) -> None:
+        self._set_users(_read_htpasswd(self.config.file))
 
-    def _take(self, users: Users) -> None:
+    def _set_users(self, users: Users) -> None:
         """Replace the user list, and warn about weak hashes."""
         self._users = users
-        self._good.clear()
+        self._cache.clear()
         self._running = {}
         if weak := sum(each.startswith(MAGIC) for each in self._users.values()):
             self.ctx.log.warning(
@@ -163,139 +163,143 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
         """Accept cached credentials, return a challenge, or start an asynchronous verification."""
         if req.client in self._allowed:
-            self._let_in(req, None)
+            self._allow_request(req, None)
             return None
-        given = req.headers.all("authorization")
-        if len(given) != 1 or len(given[0]) > CREDENTIALS_MAX:
+        header = req.headers.all("authorization")
+        if len(header) != 1 or len(header[0]) > CREDENTIALS_MAX:
             return self._challenge
-        mark = blake2b(given[0].encode("latin-1"), digest_size=16, key=self._key).digest()
-        known = self._good.get(mark)
+        cache_key = blake2b(header[0].encode("latin-1"), digest_size=16, key=self._key).digest()
+        known = self._cache.get(cache_key)
         if known is not None:
             name, until = known
             if self.ctx.now() < until:
-                self._let_in(req, name)
+                self._allow_request(req, name)
                 return None
-            del self._good[mark]
-        return self._look_into(req, given[0], mark)
+            del self._cache[cache_key]
+        return self._authenticate(req, header[0], cache_key)
 
-    def _let_in(self, req: Request, name: str | None) -> None:
+    def _allow_request(self, req: Request, name: str | None) -> None:
         if self.config.user_header is not None:
             set_or_remove(req.headers, self.config.user_header, name)
         if self.config.strip:
             req.headers.remove("authorization")
 
-    def _look_into(
-        self, req: Request, given: str, mark: bytes
+    def _authenticate(
+        self, req: Request, header: str, cache_key: bytes
     ) -> Reply | Awaitable[Reply | None] | None:
-        found = _credentials_in(given)
+        found = _parse_credentials(header)
         users = self._users
         if found is None or not users:
             self._refused()
             return self._challenge
         name, password = found
-        proof = _proof(users[name], password) if name in users else b""
-        right = self._right.get(proof) if proof else 0.0
+        proof = _password_digest(users[name], password) if name in users else b""
+        verified_at = self._verified_at.get(proof) if proof else 0.0
         now = self.ctx.now()
-        if right and now < right + self.config.cache_ttl:
-            if len(self._good) >= REMEMBERED_MAX:
-                del self._good[next(iter(self._good))]
+        if verified_at and now < verified_at + self.config.cache_ttl:
+            if len(self._cache) >= CACHE_SIZE:
+                del self._cache[next(iter(self._cache))]
             text = name.decode("latin-1")  # Latin-1 preserves the received bytes in a header.
-            self._good[mark] = (text, right + self.config.cache_ttl)
-            self._let_in(req, text)
+            self._cache[cache_key] = (text, verified_at + self.config.cache_ttl)
+            self._allow_request(req, text)
             return None
-        look = self._running.get(mark)
-        if look is None:
-            hash_ = users.get(name) or self._hash_for(name)
-            look = self._running[mark] = _Look(hash_, password, proof, _future())
+        check = self._running.get(cache_key)
+        if check is None:
+            hash_ = users.get(name) or self._decoy_hash(name)
+            check = self._running[cache_key] = _Verification(hash_, password, proof, _new_future())
             running = self._running
-            look.verdict.add_done_callback(lambda _: running.pop(mark, None))
-            self._enter(look, req.client, known=bool(right) and now < right + LATELY_S)
-        return self._verdict(req, look, name)
+            check.result.add_done_callback(lambda _: running.pop(cache_key, None))
+            self._enqueue(
+                check, req.client, known=bool(verified_at) and now < verified_at + PRIORITY_TTL_S
+            )
+        return self._await_result(req, check, name)
 
-    def _hash_for(self, name: bytes) -> str:
+    def _decoy_hash(self, name: bytes) -> str:
         """Pick a real user's hash for an unknown name, consistently, so that timing is the same."""
-        drawn = int.from_bytes(blake2b(name, digest_size=8, key=self._key).digest(), "little")
-        return list(self._users.values())[drawn % len(self._users)]
+        index = int.from_bytes(blake2b(name, digest_size=8, key=self._key).digest(), "little")
+        return list(self._users.values())[index % len(self._users)]
 
-    def _enter(self, look: _Look, client: str, *, known: bool) -> None:
+    def _enqueue(self, check: _Verification, client: str, *, known: bool) -> None:
         """Queue a verification, which may evict another one."""
-        gone = self._waiting.enter(look, network_of(client), known=known)
-        if gone is not None:
-            gone.verdict.set_result(None)
-        self._work()
+        evicted = self._queue.admit(check, client_network(client), known=known)
+        if evicted is not None:
+            evicted.result.set_result(None)
+        self._run_queued()
 
-    def _work(self) -> None:
+    def _run_queued(self) -> None:
         """Start queued verifications while threads are free."""
         loop = asyncio.get_running_loop()
-        while self._free and (look := self._waiting.call()) is not None:
+        while self._free_threads and (check := self._queue.dequeue()) is not None:
             try:
-                done = loop.run_in_executor(self._pool, _matches, look.hash, look.password)
+                done = loop.run_in_executor(
+                    self._pool, _verify_password, check.hash, check.password
+                )
             except RuntimeError as error:  # The system cannot start another thread.
-                self._fail(look, error)
+                self._on_verify_error(check, error)
                 continue
-            self._free -= 1
+            self._free_threads -= 1
             self._verified()
-            done.add_done_callback(partial(self._done, look))
+            done.add_done_callback(partial(self._on_verify_done, check))
 
-    def _done(self, look: _Look, done: asyncio.Future[bool]) -> None:
-        self._free += 1
+    def _on_verify_done(self, check: _Verification, done: asyncio.Future[bool]) -> None:
+        self._free_threads += 1
         if done.cancelled():
-            look.verdict.cancel()
+            check.result.cancel()
         elif (error := done.exception()) is not None:
-            self._fail(look, error)
+            self._on_verify_error(check, error)
         else:
-            right = done.result() and bool(look.proof)
-            if right:  # Cache it even if the request has timed out, because the client will retry.
-                self._right.put(look.proof, self.ctx.now())
-            look.verdict.set_result(right)
-        self._work()
+            valid = done.result() and bool(check.proof)
+            if valid:  # Cache it even if the request has timed out, because the client will retry.
+                self._verified_at.put(check.proof, self.ctx.now())
+            check.result.set_result(valid)
+        self._run_queued()
 
-    def _fail(self, look: _Look, error: BaseException) -> None:
+    def _on_verify_error(self, check: _Verification, error: BaseException) -> None:
         """Respond with 503 instead of raising, or an attacker could get the plugin disabled."""
-        look.verdict.set_result(None)
-        if self.ctx.now() - self._said >= SAID_EVERY_S:
-            self._said = self.ctx.now()
+        check.result.set_result(None)
+        if self.ctx.now() - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = self.ctx.now()
             self.ctx.log.error("basic_auth: cannot verify a password: %s", error)
 
-    async def _verdict(self, req: Request, look: _Look, name: bytes) -> Reply | None:
+    async def _await_result(self, req: Request, check: _Verification, name: bytes) -> Reply | None:
         try:
-            right = await asyncio.wait_for(asyncio.shield(look.verdict), WAIT_S)
+            valid = await asyncio.wait_for(asyncio.shield(check.result), WAIT_S)
         except TimeoutError:
-            right = None
-        if right is None:
+            valid = None
+        if valid is None:
             self._busy()
             return self._too_many
-        if not right:
+        if not valid:
             self._refused()
             return self._challenge
-        self._let_in(req, name.decode("latin-1"))
+        self._allow_request(req, name.decode("latin-1"))
         return None
 
 
-def _future() -> asyncio.Future[bool | None]:
+def _new_future() -> asyncio.Future[bool | None]:
     return asyncio.get_running_loop().create_future()
 
 
-def _proof(hash_: str, password: bytes) -> bytes:
+def _password_digest(hash_: str, password: bytes) -> bytes:
     """Return a digest of a hash and its password that is the same in every worker."""
     return blake2b(password, digest_size=16, key=blake2b(hash_.encode()).digest()).digest()
 
 
-def _credentials_in(given: str) -> tuple[bytes, bytes] | None:
+def _parse_credentials(header: str) -> tuple[bytes, bytes] | None:
     """Parse an Authorization value into user name and password. Return None if it is invalid."""
-    scheme, _, rest = given.partition(" ")
+    scheme, _, rest = header.partition(" ")
     if scheme.lower() != "basic":
         return None
     try:
-        octets = base64.b64decode(rest.strip(" "), validate=True)
+        decoded = base64.b64decode(rest.strip(" "), validate=True)
     except ValueError:
         return None
-    name, colon, password = octets.partition(b":")
-    fine = colon and _NAME.fullmatch(name.decode("latin-1")) and b"\0" not in password
-    return (name, password) if fine else None
+    name, colon, password = decoded.partition(b":")
+    valid = colon and _NAME.fullmatch(name.decode("latin-1")) and b"\0" not in password
+    return (name, password) if valid else None
 
 
-def _matches(hash_: str, password: bytes) -> bool:
+def _verify_password(hash_: str, password: bytes) -> bool:
     """Verify a password against an apr1, bcrypt or argon2 hash. This call blocks."""
     if hash_.startswith(MAGIC):
         return matches(hash_, password)
@@ -308,7 +312,7 @@ def _matches(hash_: str, password: bytes) -> bool:
         return False
 
 
-def _users_in(file: str) -> Users:
+def _read_htpasswd(file: str) -> Users:
     """Read a file of NAME:HASH lines. Raise ValueError, with the line number, if one is invalid."""
     content = read_file(file, FILE_BYTES_MAX)
     users: Users = {}
@@ -316,37 +320,39 @@ def _users_in(file: str) -> Users:
         if not line or line.startswith(b"#"):
             continue
         name, _, hash_ = line.partition(b":")
-        where = f"{file}:{number}"
-        _judge(name.decode("latin-1"), hash_.decode("latin-1"), where)
+        location = f"{file}:{number}"
+        _validate_user(name.decode("latin-1"), hash_.decode("latin-1"), location)
         if name in users:
-            raise ValueError(f"{where}: duplicate user name")
+            raise ValueError(f"{location}: duplicate user name")
         users[name] = hash_.decode()
     return users
 
 
-def _judge(name: str, hash_: str, where: str) -> None:
+def _validate_user(name: str, hash_: str, location: str) -> None:
     """Raise ValueError if a user name or hash is invalid, or the hash is too costly to verify."""
     if _NAME.fullmatch(name) is None:
         raise ValueError(
-            f"{where}: a user name must have 1 to 255 characters, without colons or"
+            f"{location}: a user name must have 1 to 255 characters, without colons or"
             " control characters"
         )
     bcrypt = _BCRYPT.fullmatch(hash_)
     if bcrypt is not None:
         library("bcrypt")
         if not 4 <= int(bcrypt[1]) <= COST_MAX:
-            raise ValueError(f"{where}: the bcrypt cost must be between 4 and {COST_MAX}")
+            raise ValueError(f"{location}: the bcrypt cost must be between 4 and {COST_MAX}")
         return
     if _APR1.fullmatch(hash_) is not None:
         return
     if _ARGON2.match(hash_) is None:
         raise ValueError(
-            f"{where}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`"
+            f"{location}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`"
         )
     argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)
     except (argon2.exceptions.InvalidHash, ValueError):
-        raise ValueError(f"{where}: the argon2 hash is incomplete") from None
+        raise ValueError(f"{location}: the argon2 hash is incomplete") from None
     if cost.memory_cost * cost.time_cost > WORK_KIB_MAX:
-        raise ValueError(f"{where}: verifying this argon2 hash would take too much memory or time")
+        raise ValueError(
+            f"{location}: verifying this argon2 hash would take too much memory or time"
+        )

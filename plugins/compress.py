@@ -16,18 +16,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from lb.http.header_lists import LIST_ITEMS_MAX, list_items
+from lb.http.header_lists import LIST_ITEMS_MAX, split_list_header
 from lb.plugin import Plugin, Request, Response, Result, Size, Transform, option
-from lb.plugin.external import absent
+from lb.plugin.external import missing_package_error
 
-KNOWN_MAX: Final = 512  # Memoised Accept-Encoding and Content-Type values.
-KNOWN_CHARS_MAX: Final = 256
-AT_ONCE_MAX: Final = 10_000
+CACHE_SIZE: Final = 512  # Memoised Accept-Encoding and Content-Type values.
+CACHE_KEY_CHARS_MAX: Final = 256
+CONCURRENT_MAX: Final = 10_000
 WINDOW_BITS_MAX: Final = 18  # Limits the window, and so the memory use, of Brotli and zstd.
 CODINGS: Final = ("zstd", "br", "gzip")
 MODULES: Final = {"zstd": "zstandard", "br": "brotli", "gzip": "zlib"}
 LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Higher levels take too long per chunk.
-EVENTS: Final = "text/event-stream"
+EVENT_STREAM: Final = "text/event-stream"
 TYPES: Final = (
     "text/*",
     "*+json",
@@ -41,7 +41,7 @@ TYPES: Final = (
     "font/ttf",
     "image/bmp",
 )
-OVER_THE_BODY: Final = ("content-digest", "content-md5", "digest", "repr-digest")
+DIGEST_HEADERS: Final = ("content-digest", "content-md5", "digest", "repr-digest")
 _TYPE: Final = re.compile(r"(\*|[a-z0-9!#$&^_.-]+)/(\*|[a-z0-9!#$&^_.+-]+)|\*\+[a-z0-9]+")
 _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
 
@@ -84,15 +84,15 @@ class Compress(Plugin["Compress.Config"]):
                 raise ValueError("encodings must list at least one of zstd, br, gzip")
             for coding in self.encodings or ():
                 if importlib.util.find_spec(MODULES[coding]) is None:
-                    raise absent(MODULES[coding])
+                    raise missing_package_error(MODULES[coding])
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
                     raise ValueError(
                         f'{each} is not a valid MIME type pattern, such as "text/css", "text/*" or'
                         ' "*+json"'
                     )
-            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX:,}")
+            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
+                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
             for name, highest in LEVELS_MAX.items():
                 lowest = 0 if name == "br" else 1
                 if not lowest <= getattr(self.levels, name) <= highest:
@@ -104,14 +104,14 @@ class Compress(Plugin["Compress.Config"]):
         codings = config.encodings or [
             each for each in CODINGS if importlib.util.find_spec(MODULES[each]) is not None
         ]
-        self._makers: dict[str, Callable[[int | None, bool], Transform]] = {
-            each: MAKERS[each](getattr(config.levels, each)) for each in codings
+        self._factories: dict[str, Callable[[int | None, bool], Transform]] = {
+            each: COMPRESSORS[each](getattr(config.levels, each)) for each in codings
         }
-        self._liked: dict[str, str] = {}  # The preferred coding or "", by Accept-Encoding.
-        self._worth: dict[str, bool] = {}  # Whether to compress, by Content-Type.
+        self._coding_cache: dict[str, str] = {}  # The preferred coding or "", by Accept-Encoding.
+        self._type_cache: dict[str, bool] = {}  # Whether to compress, by Content-Type.
         self._exact = {each for each in config.types if "*" not in each}
         self._families = {each[:-1] for each in config.types if each.endswith("/*")}
-        self._endings = tuple(each[1:] for each in config.types if each.startswith("*+"))
+        self._suffixes = tuple(each[1:] for each in config.types if each.startswith("*+"))
         self._running = 0
         self._state = f"compress/{self.ctx.config_path}"
         self._skipped = self.ctx.count("skipped")
@@ -120,10 +120,10 @@ class Compress(Plugin["Compress.Config"]):
     def on_request(self, req: Request) -> None:
         """Choose a coding now, before Accept-Encoding can be removed."""
         if "if-match" in req.headers:
-            _say_strong_again(req)
+            _strengthen_if_match(req)
         accepted = ",".join(req.headers.all("accept-encoding"))
         if accepted:
-            req.state[self._state] = self._best_of(accepted)
+            req.state[self._state] = self._choose_coding(accepted)
             if self.config.offload:
                 req.headers.remove("accept-encoding")
 
@@ -131,19 +131,21 @@ class Compress(Plugin["Compress.Config"]):
         """Compress the response if it is eligible."""
         headers = res.headers
         if res.status == 304:
-            _say_weak_again(req, res)
-        if res.status in (204, 206, 304) or not self._is_worth(headers.get("content-type") or ""):
+            _weaken_304_etag(req, res)
+        if res.status in (204, 206, 304) or not self._is_compressible(
+            headers.get("content-type") or ""
+        ):
             return
         if (
-            any(name in headers for name in ("content-encoding", "content-range", *OVER_THE_BODY))
-            or _names(headers.all("trailer"), *OVER_THE_BODY)
-            or _names(headers.all("cache-control"), "no-transform")
+            any(name in headers for name in ("content-encoding", "content-range", *DIGEST_HEADERS))
+            or _has_token(headers.all("trailer"), *DIGEST_HEADERS)
+            or _has_token(headers.all("cache-control"), "no-transform")
         ):
             return
         length = res.content_length
         if length is not None and length < self.config.size_min:
             return
-        varies = list_items([value.encode("latin-1") for value in headers.all("vary")])
+        varies = split_list_header([value.encode("latin-1") for value in headers.all("vary")])
         if b"accept-encoding" not in varies and b"*" not in varies:
             headers.append("Vary", "Accept-Encoding")
         coding = req.state.pop(self._state, "")
@@ -160,49 +162,49 @@ class Compress(Plugin["Compress.Config"]):
         etag = headers.get("etag")
         if etag is not None and etag.startswith('"'):
             headers.set("ETag", f"W/{etag}")
-        events = (headers.get("content-type") or "").lower().startswith(EVENTS)
-        res.transform_body(self._makers[coding](length, length is None or events))
+        events = (headers.get("content-type") or "").lower().startswith(EVENT_STREAM)
+        res.transform_body(self._factories[coding](length, length is None or events))
 
     def on_finish(self, req: Request, result: Result) -> None:
         """Release the request's compression slot."""
         if req.state.get(self._state) is self:
             self._running -= 1
 
-    def _best_of(self, accepted: str) -> str:
-        known = self._liked.get(accepted)
-        if known is None:
-            known = best_of(accepted, tuple(self._makers))
-            if len(accepted) <= KNOWN_CHARS_MAX:
-                if len(self._liked) >= KNOWN_MAX:
-                    self._liked.clear()
-                self._liked[accepted] = known
-        return known
+    def _choose_coding(self, accepted: str) -> str:
+        cached = self._coding_cache.get(accepted)
+        if cached is None:
+            cached = negotiate_coding(accepted, tuple(self._factories))
+            if len(accepted) <= CACHE_KEY_CHARS_MAX:
+                if len(self._coding_cache) >= CACHE_SIZE:
+                    self._coding_cache.clear()
+                self._coding_cache[accepted] = cached
+        return cached
 
-    def _is_worth(self, written: str) -> bool:
-        known = self._worth.get(written)
-        if known is None:
-            kind = written.partition(";")[0].strip().lower()
+    def _is_compressible(self, content_type: str) -> bool:
+        cached = self._type_cache.get(content_type)
+        if cached is None:
+            kind = content_type.partition(";")[0].strip().lower()
             family = "".join(kind.partition("/")[:2])
-            known = kind in self._exact or (
-                kind != EVENTS and (family in self._families or kind.endswith(self._endings))
+            cached = kind in self._exact or (
+                kind != EVENT_STREAM and (family in self._families or kind.endswith(self._suffixes))
             )
-            if len(written) <= KNOWN_CHARS_MAX:
-                if len(self._worth) >= KNOWN_MAX:
-                    self._worth.clear()
-                self._worth[written] = known
-        return known
+            if len(content_type) <= CACHE_KEY_CHARS_MAX:
+                if len(self._type_cache) >= CACHE_SIZE:
+                    self._type_cache.clear()
+                self._type_cache[content_type] = cached
+        return cached
 
 
-def best_of(accepted: str, codings: tuple[str, ...]) -> str:
+def negotiate_coding(accepted: str, codings: tuple[str, ...]) -> str:
     """Return the coding that Accept-Encoding prefers (RFC 9110 12.5.3), or "" if there is none."""
     qualities: dict[str, float] = {}
     for each in accepted.split(",", LIST_ITEMS_MAX)[:LIST_ITEMS_MAX]:
-        word, semicolon, parameters = each.partition(";")
+        token, semicolon, parameters = each.partition(";")
         quality = 1.0
         if semicolon:
             found = _QUALITY.fullmatch(parameters.rpartition(";")[2].strip())
             quality = float(found[1]) if found is not None else 0.0
-        name = word.strip().lower()
+        name = token.strip().lower()
         qualities.setdefault("gzip" if name == "x-gzip" else name, quality)
     rest = qualities.get("*", 0.0)
     best = max(codings, key=lambda coding: qualities.get(coding, rest))  # The first one wins a tie.
@@ -210,14 +212,14 @@ def best_of(accepted: str, codings: tuple[str, ...]) -> str:
     return best if quality > 0 and quality >= qualities.get("identity", 0.0) else ""
 
 
-def _names(values: list[str], *words: str) -> bool:
+def _has_token(values: list[str], *tokens: str) -> bool:
     """Whether a list has one of these words. After `LIST_ITEMS_MAX` items, a substring counts."""
     items = ",".join(values).lower().split(",", LIST_ITEMS_MAX)
     rest = items.pop() if len(items) > LIST_ITEMS_MAX else ""
-    return any(each.strip() in words for each in items) or any(word in rest for word in words)
+    return any(each.strip() in tokens for each in items) or any(token in rest for token in tokens)
 
 
-def _say_strong_again(req: Request) -> None:
+def _strengthen_if_match(req: Request) -> None:
     """
     Turn the weak entity tags in If-Match back into the backend's strong ones.
 
@@ -227,15 +229,15 @@ def _say_strong_again(req: Request) -> None:
     """
     if "range" in req.headers:
         return  # Let it fail, or the client would append plain bytes to compressed ones.
-    asked = ", ".join(req.headers.all("if-match"))
-    pieces = asked.split('"', 2 * LIST_ITEMS_MAX)  # Every second piece is inside a tag.
+    if_match = ", ".join(req.headers.all("if-match"))
+    pieces = if_match.split('"', 2 * LIST_ITEMS_MAX)  # Every second piece is inside a tag.
     pieces[:-2:2] = [between.removesuffix("W/") for between in pieces[:-2:2]]
     strong = '"'.join(pieces)
-    if strong != asked:
+    if strong != if_match:
         req.headers.set("If-Match", strong)
 
 
-def _say_weak_again(req: Request, res: Response) -> None:
+def _weaken_304_etag(req: Request, res: Response) -> None:
     """Weaken the ETag of a 304 if the client validated with the weak form of it."""
     etag = res.headers.get("etag")
     strong = etag is not None and etag.startswith('"')
@@ -272,50 +274,54 @@ class CompressedBody:
         return self._end()
 
 
-def _gzip(level: int) -> Callable[[int | None, bool], Transform]:
+def _gzip_factory(level: int) -> Callable[[int | None, bool], Transform]:
     def make(length: int | None, flushed: bool) -> Transform:
         window = 16 + _window_bits(length, 9, 15)  # Adding 16 selects the gzip container.
-        made = zlib.compressobj(level, zlib.DEFLATED, window)
-        flush = (lambda: made.flush(zlib.Z_SYNC_FLUSH)) if flushed else None
-        return CompressedBody(made.compress, flush, made.flush)
+        compressor = zlib.compressobj(level, zlib.DEFLATED, window)
+        flush = (lambda: compressor.flush(zlib.Z_SYNC_FLUSH)) if flushed else None
+        return CompressedBody(compressor.compress, flush, compressor.flush)
 
     return make
 
 
-def _brotli(level: int) -> Callable[[int | None, bool], Transform]:
+def _brotli_factory(level: int) -> Callable[[int | None, bool], Transform]:
     brotli: Any = importlib.import_module("brotli")
 
     def make(length: int | None, flushed: bool) -> Transform:
         window = _window_bits(length, 10, WINDOW_BITS_MAX)
-        made = brotli.Compressor(quality=level, lgwin=window)
-        return CompressedBody(made.process, made.flush if flushed else None, made.finish)
+        compressor = brotli.Compressor(quality=level, lgwin=window)
+        return CompressedBody(
+            compressor.process, compressor.flush if flushed else None, compressor.finish
+        )
 
     return make
 
 
-def _zstd(level: int) -> Callable[[int | None, bool], Transform]:
+def _zstd_factory(level: int) -> Callable[[int | None, bool], Transform]:
     zstandard: Any = importlib.import_module("zstandard")
 
     def make(length: int | None, flushed: bool) -> Transform:
         short = length is not None and length < 1 << WINDOW_BITS_MAX
         limit = {"source_size": length} if short else {"window_log": WINDOW_BITS_MAX}
         parameters = zstandard.ZstdCompressionParameters.from_level(level, **limit)
-        made = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+        compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
         block = zstandard.COMPRESSOBJ_FLUSH_BLOCK
         return CompressedBody(
-            made.compress, (lambda: made.flush(block)) if flushed else None, made.flush
+            compressor.compress,
+            (lambda: compressor.flush(block)) if flushed else None,
+            compressor.flush,
         )
 
     return make
 
 
-def _window_bits(length: int | None, least: int, most: int) -> int:
+def _window_bits(length: int | None, lowest: int, highest: int) -> int:
     """Return the base-2 logarithm of the window size. A short body needs less memory."""
-    return most if length is None else max(least, min(most, length.bit_length()))
+    return highest if length is None else max(lowest, min(highest, length.bit_length()))
 
 
-MAKERS: Final[dict[str, Callable[[int], Callable[[int | None, bool], Transform]]]] = {
-    "zstd": _zstd,
-    "br": _brotli,
-    "gzip": _gzip,
+COMPRESSORS: Final[dict[str, Callable[[int], Callable[[int | None, bool], Transform]]]] = {
+    "zstd": _zstd_factory,
+    "br": _brotli_factory,
+    "gzip": _gzip_factory,
 }

@@ -13,10 +13,10 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
-from lb.http.header_lists import list_items
+from lb.http.header_lists import split_list_header
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Response, option, reply
 
-ORIGINS_KEPT_MAX: Final = 1024  # Memoised origin checks.
+ORIGIN_CACHE_SIZE: Final = 1024  # Memoised origin checks.
 ORIGIN_LENGTH_MAX: Final = 512
 _METHOD: Final = re.compile(r"[A-Za-z][A-Za-z_-]*")
 SIMPLE_METHODS: Final = ["GET", "HEAD", "POST"]
@@ -69,35 +69,35 @@ class Cors(Plugin["Cors.Config"]):
                     raise ValueError(f"{method!r} is not a valid HTTP method")
             for origin in self.origins:
                 if origin not in ("*", "null"):
-                    _check(origin)
+                    _validate_origin(origin)
 
     def start(self) -> None:
         """Precompute the origin matchers and header values."""
         config = self.config
         self._all = config.origins == ["*"]
         self._exact = {each.lower() for each in config.origins if "*" not in each}
-        self._wild = [each.lower().split("*", 1) for each in config.origins if "://*." in each]
+        self._wildcards = [each.lower().split("*", 1) for each in config.origins if "://*." in each]
         self._methods = ", ".join(config.methods)
         self._headers = ", ".join(config.headers)
         self._expose = ", ".join(config.expose)
         self._max_age = str(int(config.max_age))
         self._credentials = config.credentials
-        self._allows = lru_cache(maxsize=ORIGINS_KEPT_MAX)(self._judge)
+        self._matches_cached = lru_cache(maxsize=ORIGIN_CACHE_SIZE)(self._matches_origin)
 
     def on_request(self, req: Request) -> Reply | None:
         """Respond to a preflight request, and forward all others."""
         if req.method != "OPTIONS":
             return None
-        wanted = req.headers.get("access-control-request-method")
+        method_header = req.headers.get("access-control-request-method")
         origin = req.headers.get("origin")
-        if wanted is None or origin is None:
+        if method_header is None or origin is None:
             return None  # An ordinary OPTIONS request, for the application.
         fields = [("Vary", "Origin, Access-Control-Request-Method, Access-Control-Request-Headers")]
-        if not self._may(origin):
+        if not self._is_allowed(origin):
             return reply(403, fields, body="403 Forbidden: this origin is not allowed\n")
-        asked = req.headers.get("access-control-request-headers", "")
+        requested = req.headers.get("access-control-request-headers", "")
         fields += [("Access-Control-Allow-Methods", self._methods)]
-        if allowed := self._headers or asked:
+        if allowed := self._headers or requested:
             fields += [("Access-Control-Allow-Headers", allowed)]
         fields += [("Access-Control-Max-Age", self._max_age)]
         return reply(204, fields)
@@ -107,12 +107,12 @@ class Cors(Plugin["Cors.Config"]):
         headers = res.headers
         # Skip only the plugin's own preflight responses. Cached responses also have no backend.
         if res.backend or req.method != "OPTIONS":
-            for name in _OURS.intersection(name.lower() for name, _ in headers):
+            for name in _CORS_HEADERS.intersection(name.lower() for name, _ in headers):
                 headers.remove(name)
         origin = req.headers.get("origin")
-        if not self._all and not _varies(headers.all("vary")):
+        if not self._all and not _varies_on_origin(headers.all("vary")):
             headers.append("Vary", "Origin")
-        if origin is None or not self._may(origin):
+        if origin is None or not self._is_allowed(origin):
             return
         headers.set("Access-Control-Allow-Origin", "*" if self._all else origin)
         if self._credentials:
@@ -120,13 +120,15 @@ class Cors(Plugin["Cors.Config"]):
         if self._expose and req.method != "OPTIONS":
             headers.set("Access-Control-Expose-Headers", self._expose)
 
-    def _may(self, origin: str) -> bool:
-        return self._all or (len(origin) <= ORIGIN_LENGTH_MAX and self._allows(origin.lower()))
+    def _is_allowed(self, origin: str) -> bool:
+        return self._all or (
+            len(origin) <= ORIGIN_LENGTH_MAX and self._matches_cached(origin.lower())
+        )
 
-    def _judge(self, origin: str) -> bool:
+    def _matches_origin(self, origin: str) -> bool:
         if origin in self._exact:
             return True
-        for before, after in self._wild:
+        for before, after in self._wildcards:
             label = origin[len(before) : len(origin) - len(after)]
             fits = origin.startswith(before) and origin.endswith(after) and label
             if fits and not set(label) & set("/@:?#"):
@@ -134,7 +136,7 @@ class Cors(Plugin["Cors.Config"]):
         return False
 
 
-_OURS: Final = {
+_CORS_HEADERS: Final = {
     "access-control-allow-origin",
     "access-control-allow-credentials",
     "access-control-allow-methods",
@@ -144,13 +146,13 @@ _OURS: Final = {
 }
 
 
-def _varies(values: list[str]) -> bool:
+def _varies_on_origin(values: list[str]) -> bool:
     """Whether the Vary values already cover Origin."""
-    names = list_items([value.encode("latin-1") for value in values])
+    names = split_list_header([value.encode("latin-1") for value in values])
     return b"origin" in names or b"*" in names
 
 
-def _check(origin: str) -> None:
+def _validate_origin(origin: str) -> None:
     """Raise ValueError if a configured origin is not in the form that browsers send."""
     parts = urlsplit(origin.replace("*.", "", 1))
     if not parts.scheme or not parts.netloc or parts.path or parts.query or parts.fragment:

@@ -43,29 +43,29 @@ class Fault(Plugin["Fault.Config"]):
         """Build the error response and the counters."""
         body = f"{self.config.status}: error injected by the fault plugin\n"
         self._reply = reply(self.config.status, body=body)
-        self._chance = self.ctx.rng.random
+        self._random = self.ctx.rng.random
         self._aborted = self.ctx.count("aborted")
         self._delayed = self.ctx.count("delayed")
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
         """Decide whether to inject a fault. Only a delayed request needs a task."""
         config = self.config
-        asked = ""
+        forced = ""
         if config.header is not None:
             found = req.headers.get(config.header)
             if found is None:
                 return None
-            asked = found.lower()
-        abort = asked == "abort" or (config.abort > 0 and self._chance() < config.abort)
-        if asked == "delay" or (config.delay_share > 0 and self._chance() < config.delay_share):
+            forced = found.lower()
+        abort = forced == "abort" or (config.abort > 0 and self._random() < config.abort)
+        if forced == "delay" or (config.delay_share > 0 and self._random() < config.delay_share):
             self._delayed()
-            return self._later(abort=abort)
+            return self._inject_delay(abort=abort)
         if abort:
             self._aborted()
             return self._reply
         return None
 
-    async def _later(self, *, abort: bool) -> Reply | None:
+    async def _inject_delay(self, *, abort: bool) -> Reply | None:
         await asyncio.sleep(self.config.delay)
         if abort:
             self._aborted()

@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, option, reply
-from lb.plugin.external import AUTOMATIC, Web, as_utf8, body_of, check_url
+from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, body_of, check_url
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
 BODY_BYTES_MAX: Final = 64 * 1024  # For a response that is returned to the client.
 TIMEOUT_MAX_S = 25.0  # A hook may take 30 s. Not Final: tests patch it.
-AT_ONCE_MAX: Final = 10_000
+CONCURRENT_MAX: Final = 10_000
 RETRY_AFTER_S: Final = 1
-SAID_EVERY_S: Final = 10.0  # Minimum interval between logged failures.
-NOT_PASSED_ON: Final = frozenset(
+LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
+NOT_FORWARDED: Final = frozenset(
     {
         "alt-svc",
         "alternate-protocol",
@@ -83,47 +83,49 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             check_url(self.url, "http://127.0.0.1:9091/verify")
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
                 raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:g}s")
-            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX:,}")
+            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
+                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
             for name in (*self.headers, *self.backend_headers):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""
-        self._web = Web(self.config.max_concurrent, self.config.timeout)
-        shown = set(self.config.headers)  # These come from the client, like Authorization.
+        self._http = Web(self.config.max_concurrent, self.config.timeout)
+        sent = set(self.config.headers)  # These come from the client, like Authorization.
         self.identity_headers = tuple(
-            name for name in self.config.backend_headers if name not in shown
+            name for name in self.config.backend_headers if name not in sent
         )
         self._running = 0
-        self._said = -SAID_EVERY_S
+        self._logged_at = -LOG_INTERVAL_S
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
-        self._twice = reply(400, body="400 Bad Request: more than one Authorization header\n")
+        self._duplicate_auth = reply(
+            400, body="400 Bad Request: more than one Authorization header\n"
+        )
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
 
     def stop(self) -> None:
         """Close the connections to the service."""
-        self._web.close()
+        self._http.close()
 
     async def on_request(self, req: Request) -> Reply | None:
         """Authorize a request. An ambiguous path is checked in both forms: either may be served."""
         if len(req.headers.all("authorization")) > 1:
-            return self._twice  # The service and the backend might read different ones.
+            return self._duplicate_auth  # The service and the backend might read different ones.
         if self._running >= self.config.max_concurrent:
-            return self._without_answer(
+            return self._on_service_failure(
                 req, f"{self._running} authorization requests are already in progress"
             )
         self._running += 1
-        latest = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
+        deadline = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
         try:
-            refused = await self._ask(req, req.path_with_params)
+            refused = await self._authorize(req, req.path_with_params)
             if refused is None and req.path != req.path_with_params:
-                async with asyncio.timeout_at(latest):
-                    refused = await self._ask(req, req.path)
+                async with asyncio.timeout_at(deadline):
+                    refused = await self._authorize(req, req.path)
             return refused
         except TimeoutError:
-            return self._without_answer(
+            return self._on_service_failure(
                 req,
                 "the authorization checks of the two possible interpretations of the path took "
                 f"over {TIMEOUT_MAX_S:g} s",
@@ -131,30 +133,30 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         finally:
             self._running -= 1
 
-    async def _ask(self, req: Request, path: str) -> Reply | None:
+    async def _authorize(self, req: Request, path: str) -> Reply | None:
         config = self.config
-        session = await self._web.session()
+        session = await self._http.session()
         try:
             async with session.request(
                 req.method if config.method == "same" else config.method,
                 config.url,
-                headers=self._shown(req, path),
-                skip_auto_headers=AUTOMATIC,
+                headers=self._auth_request_headers(req, path),
+                skip_auto_headers=AUTO_HEADERS,
                 allow_redirects=False,
-            ) as answer:
-                if 200 <= answer.status < 300:
-                    self._let_in(req, answer)
+            ) as response:
+                if 200 <= response.status < 300:
+                    self._copy_backend_headers(req, response)
                     return None
                 self._denied()
-                return await _passed_on(answer)
+                return await _relay_response(response)
         except TimeoutError:
-            return self._without_answer(req, f"timed out after {config.timeout:g} s")
-        except self._web.errors as error:
-            return self._without_answer(req, str(error) or type(error).__name__)
+            return self._on_service_failure(req, f"timed out after {config.timeout:g} s")
+        except self._http.errors as error:
+            return self._on_service_failure(req, str(error) or type(error).__name__)
 
-    def _shown(self, req: Request, path: str) -> list[tuple[str, str]]:
+    def _auth_request_headers(self, req: Request, path: str) -> list[tuple[str, str]]:
         """Return the headers of the authorization request."""
-        shown = [
+        sent = [
             ("X-Forwarded-Method", req.method.upper()),  # Some servers ignore the method's case.
             ("X-Forwarded-Proto", req.scheme),
             ("X-Forwarded-Host", req.host),
@@ -163,40 +165,45 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             ("X-Request-ID", req.request_id),
         ]
         for name in self.config.headers:
-            shown += [(name, value) for value in req.headers.all(name)]
-        return [(name, as_utf8(value)) for name, value in shown]
+            sent += [(name, value) for value in req.headers.all(name)]
+        return [(name, as_utf8(value)) for name, value in sent]
 
-    def _let_in(self, req: Request, answer: ClientResponse | None) -> None:
+    def _copy_backend_headers(self, req: Request, response: ClientResponse | None) -> None:
         """Copy `backend_headers` from the service's response, replacing the client's values."""
         for name in self.config.backend_headers:
             req.headers.remove(name)
-            octets = name.encode()
-            for key, value in answer.raw_headers if answer is not None else ():
-                if key.lower() == octets:
+            raw_name = name.encode()
+            for key, value in response.raw_headers if response is not None else ():
+                if key.lower() == raw_name:
                     req.headers.append(name, value.decode("latin-1"))
 
-    def _without_answer(self, req: Request, why: str) -> Reply | None:
+    def _on_service_failure(self, req: Request, reason: str) -> Reply | None:
         self._failed()
-        opened = self.config.on_failure == "open"
+        fail_open = self.config.on_failure == "open"
         now = self.ctx.now()
-        if now - self._said >= SAID_EVERY_S:
-            self._said = now
+        if now - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = now
             self.ctx.log.warning(
                 "forward_auth: no response from %s, so request %s %s: %s",
-                *(self.config.url, req.request_id, "is allowed" if opened else "gets 503", why),
+                *(
+                    self.config.url,
+                    req.request_id,
+                    "is allowed" if fail_open else "gets 503",
+                    reason,
+                ),
             )
-        if not opened:
+        if not fail_open:
             return self._unavailable
-        self._let_in(req, None)
+        self._copy_backend_headers(req, None)
         return None
 
 
-async def _passed_on(answer: ClientResponse) -> Reply:
+async def _relay_response(response: ClientResponse) -> Reply:
     """Convert the service's response for the client. Raise ValueError if that is impossible."""
-    body = await body_of(answer, BODY_BYTES_MAX)
+    body = await body_of(response, BODY_BYTES_MAX)
     fields = [
         (name.decode("latin-1"), value.decode("latin-1"))
-        for name, value in answer.raw_headers
-        if name.decode("latin-1").lower() not in NOT_PASSED_ON
+        for name, value in response.raw_headers
+        if name.decode("latin-1").lower() not in NOT_FORWARDED
     ]
-    return reply(answer.status, fields, body)
+    return reply(response.status, fields, body)

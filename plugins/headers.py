@@ -24,8 +24,8 @@ from lb.plugin import (
     reply,
 )
 
-_PLACE: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Does not match JSON objects with members.
-_KNOWN: Final[dict[str, Callable[[Request, Response | None], str]]] = {
+_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Does not match JSON objects with members.
+_VARIABLES: Final[dict[str, Callable[[Request, Response | None], str]]] = {
     "client": lambda req, _: req.client,
     "host": lambda req, _: req.host,
     "id": lambda req, _: req.request_id,
@@ -77,19 +77,19 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
         )
 
         def __post_init__(self) -> None:
-            for way, changes in (("request", self.request), ("response", self.response)):
+            for direction, changes in (("request", self.request), ("response", self.response)):
                 for value in (*changes.set.values(), *changes.append.values()):
-                    _check(value, way)
-            for step in steps_of(self.request):
-                step(Headers(b"\r\n", b""), _NOBODY, None)
-            for step in steps_of(self.response):
-                step(Headers(b"\r\n", b"", frozenset()), _NOBODY, None)
-            for name in _touched(self.response):
-                _check_ours(name)
+                    _check_placeholders(value, direction)
+            for step in compile_steps(self.request):
+                step(Headers(b"\r\n", b""), _DUMMY_REQUEST, None)
+            for step in compile_steps(self.response):
+                step(Headers(b"\r\n", b"", frozenset()), _DUMMY_REQUEST, None)
+            for name in _changed_names(self.response):
+                _check_writable(name)
 
     def start(self) -> None:
         """Compile the steps, and install a hook only for a direction that has changes."""
-        request, response = steps_of(self.config.request), steps_of(self.config.response)
+        request, response = compile_steps(self.config.request), compile_steps(self.config.response)
         if request:
 
             def on_request(req: Request) -> None:
@@ -110,7 +110,7 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
             self.on_response = on_response
 
 
-class _Nobody(Request):
+class _DummyRequest(Request):
     """A placeholder request, used to validate the configured names and values."""
 
     def __init__(self) -> None:
@@ -119,15 +119,15 @@ class _Nobody(Request):
     client = host = request_id = scheme = route = upstream = "x"
 
 
-_NOBODY: Final = _Nobody()
+_DUMMY_REQUEST: Final = _DummyRequest()
 
 
-def _touched(changes: Changes) -> list[str]:
+def _changed_names(changes: Changes) -> list[str]:
     named = [*changes.remove, *changes.rename, *changes.rename.values()]
     return [*named, *changes.set, *changes.append]
 
 
-def _check_ours(name: str) -> None:
+def _check_writable(name: str) -> None:
     """Raise ValueError if plugins may not write this response header."""
     try:
         reply(200, {name: ""})
@@ -135,54 +135,57 @@ def _check_ours(name: str) -> None:
         raise ValueError(f"{name} cannot be changed, because Accord manages this header") from None
 
 
-def steps_of(changes: Changes) -> list[Step]:
+def compile_steps(changes: Changes) -> list[Step]:
     """Compile `changes` into functions, in the order in which they are applied."""
-    steps: list[Step] = [_remove(name) for name in changes.remove]
-    steps += [_rename(name, to) for name, to in changes.rename.items()]
-    steps += [_write(name, value, "set") for name, value in changes.set.items()]
-    steps += [_write(name, value, "append") for name, value in changes.append.items()]
+    steps: list[Step] = [_remove_step(name) for name in changes.remove]
+    steps += [_rename_step(name, to) for name, to in changes.rename.items()]
+    steps += [_write_step(name, value, "set") for name, value in changes.set.items()]
+    steps += [_write_step(name, value, "append") for name, value in changes.append.items()]
     return steps
 
 
-def _remove(name: str) -> Step:
+def _remove_step(name: str) -> Step:
     return lambda headers, _, __: headers.remove(name)
 
 
-def _rename(name: str, to: str) -> Step:
+def _rename_step(name: str, to: str) -> Step:
     return lambda headers, _, __: headers.rename(name, to)
 
 
-def _write(name: str, text: str, how: str) -> Step:
-    value = _compiled(text)
+def _write_step(name: str, text: str, action: str) -> Step:
+    value = _compile_value(text)
     if isinstance(value, str):
-        plain = value
-        if how == "set":
-            return lambda headers, _, __: headers.set(name, plain)
-        return lambda headers, _, __: headers.append(name, plain)
-    filled = value
-    if how == "set":
-        return lambda headers, req, res: headers.set(name, filled(req, res))
-    return lambda headers, req, res: headers.append(name, filled(req, res))
+        literal = value
+        if action == "set":
+            return lambda headers, _, __: headers.set(name, literal)
+        return lambda headers, _, __: headers.append(name, literal)
+    expand = value
+    if action == "set":
+        return lambda headers, req, res: headers.set(name, expand(req, res))
+    return lambda headers, req, res: headers.append(name, expand(req, res))
 
 
-def _compiled(text: str) -> Value:
+def _compile_value(text: str) -> Value:
     """Return `text` itself, or a function that expands its placeholders if it has any."""
-    pieces = _PLACE.split(text)
+    pieces = _PLACEHOLDER.split(text)
     if len(pieces) == 1:
         return text
 
     def fill(req: Request, res: Response | None) -> str:
         return "".join(
-            _KNOWN[piece](req, res) if index % 2 else piece for index, piece in enumerate(pieces)
+            _VARIABLES[piece](req, res) if index % 2 else piece
+            for index, piece in enumerate(pieces)
         )
 
     return fill
 
 
-def _check(text: str, way: str) -> None:
-    for name in _PLACE.findall(text):
-        if name not in _KNOWN or (name == "backend" and way == "request"):
-            known = ", ".join(key for key in _KNOWN if way == "response" or key != "backend")
+def _check_placeholders(text: str, direction: str) -> None:
+    for name in _PLACEHOLDER.findall(text):
+        if name not in _VARIABLES or (name == "backend" and direction == "request"):
+            known = ", ".join(
+                key for key in _VARIABLES if direction == "response" or key != "backend"
+            )
             raise ValueError(
-                f"{{{name}}} is not a valid placeholder in a {way}; use one of {known}"
+                f"{{{name}}} is not a valid placeholder in a {direction}; use one of {known}"
             )

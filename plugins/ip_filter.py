@@ -14,7 +14,7 @@ from typing import Final
 
 from lb.plugin import Network, Plugin, Reply, Request, option, reply
 
-CLIENTS_KEPT_MAX: Final = 8192  # Memoised decisions.
+CACHE_SIZE: Final = 8192  # Memoised decisions.
 NETWORKS_MAX: Final = 100_000
 V6: Final = 1 << 128  # Added to IPv6 addresses, so that they sort after all IPv4 addresses.
 MAPPED: Final = 0xFFFF << 32  # The start of the IPv4-mapped range, ::ffff:0:0/96.
@@ -47,40 +47,40 @@ class IpFilter(Plugin["IpFilter.Config"]):
     def start(self) -> None:
         """Partition the address space into allowed and denied ranges."""
         config = self.config
-        self._otherwise = not config.allow
+        self._default = not config.allow
         rules = [(each, True) for each in config.allow] + [(each, False) for each in config.deny]
-        verdicts = [allowed for name, allowed in rules if name == "unix"]
-        self._unix = all(verdicts) if verdicts else self._otherwise
-        spans = [span_of(name, allowed) for name, allowed in rules if name != "unix"]
-        self._starts, self._verdicts = stretches(spans, otherwise=self._otherwise)
-        self._known: dict[str, bool] = {}
+        decisions = [allowed for name, allowed in rules if name == "unix"]
+        self._unix = all(decisions) if decisions else self._default
+        spans = [cidr_to_span(name, allowed) for name, allowed in rules if name != "unix"]
+        self._starts, self._decisions = flatten_spans(spans, default=self._default)
+        self._cache: dict[str, bool] = {}
         self._reply = reply(config.status)
         self._denied = self.ctx.count("denied")
 
     def on_request(self, req: Request) -> Reply | None:
         """Reject the request if its client is denied."""
         client = req.client
-        allowed = self._known.get(client)
+        allowed = self._cache.get(client)
         if allowed is None:
-            allowed = self._judge(client)
+            allowed = self._is_allowed(client)
         if allowed:
             return None
         self._denied()
         return self._reply
 
-    def _judge(self, client: str) -> bool:
-        if len(self._known) >= CLIENTS_KEPT_MAX:
-            self._known.clear()
+    def _is_allowed(self, client: str) -> bool:
+        if len(self._cache) >= CACHE_SIZE:
+            self._cache.clear()
         try:
-            place = bisect_right(self._starts, number_of(client)) - 1
-            allowed = self._verdicts[place]
+            index = bisect_right(self._starts, ip_to_int(client)) - 1
+            allowed = self._decisions[index]
         except ValueError:
             allowed = self._unix if client.startswith("unix:") else False
-        self._known[client] = allowed
+        self._cache[client] = allowed
         return allowed
 
 
-def number_of(text: str) -> int:
+def ip_to_int(text: str) -> int:
     """Convert an address to an integer, treating IPv4-mapped as IPv4. May raise ValueError."""
     try:
         if ":" not in text:
@@ -91,38 +91,38 @@ def number_of(text: str) -> int:
     return number - MAPPED if number >> 32 == MAPPED >> 32 else V6 + number
 
 
-def span_of(network: str, allowed: bool) -> Span:
+def cidr_to_span(network: str, allowed: bool) -> Span:
     """Return a CIDR network as (first address, last address + 1, allowed)."""
     address, _, length = network.partition("/")
-    first = number_of(address)
-    wide = ":" in address
-    return first, first + (1 << (128 if wide else 32) - int(length)), allowed
+    first = ip_to_int(address)
+    is_v6 = ":" in address
+    return first, first + (1 << (128 if is_v6 else 32) - int(length)), allowed
 
 
-def stretches(spans: list[Span], *, otherwise: bool) -> tuple[list[int], list[bool]]:
+def flatten_spans(spans: list[Span], *, default: bool) -> tuple[list[int], list[bool]]:
     """
     Flatten networks into disjoint ranges. Return their starts, and whether each is allowed.
 
     Two CIDR networks are either disjoint or nested. The networks that contain an address therefore
     form a stack with the longest prefix on top. Of two equal networks, the denying one is on top.
     """
-    starts, verdicts = [0], [otherwise]
+    starts, decisions = [0], [default]
 
-    def turn(at: int, allowed: bool) -> None:
+    def add_boundary(at: int, allowed: bool) -> None:
         if starts[-1] == at:
-            verdicts[-1] = allowed
-        elif verdicts[-1] != allowed:
+            decisions[-1] = allowed
+        elif decisions[-1] != allowed:
             starts.append(at)
-            verdicts.append(allowed)
+            decisions.append(allowed)
 
-    standing: list[tuple[int, bool]] = []
+    stack: list[tuple[int, bool]] = []
     for first, end, allowed in sorted(spans, key=lambda span: (span[0], -span[1], not span[2])):
-        while standing and standing[-1][0] <= first:
-            at, _ = standing.pop()
-            turn(at, standing[-1][1] if standing else otherwise)
-        turn(first, allowed)
-        standing.append((end, allowed))
-    while standing:
-        at, _ = standing.pop()
-        turn(at, standing[-1][1] if standing else otherwise)
-    return starts, verdicts
+        while stack and stack[-1][0] <= first:
+            at, _ = stack.pop()
+            add_boundary(at, stack[-1][1] if stack else default)
+        add_boundary(first, allowed)
+        stack.append((end, allowed))
+    while stack:
+        at, _ = stack.pop()
+        add_boundary(at, stack[-1][1] if stack else default)
+    return starts, decisions

@@ -22,7 +22,7 @@ from hashlib import blake2b
 from typing import Any, Final, Literal
 
 from lb.http.header_lists import split_cookies
-from lb.http.paths import percent_decoded
+from lb.http.paths import percent_decode
 from lb.net.tls import client_context
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (
@@ -36,20 +36,20 @@ from lb.plugin.external import (
     set_or_remove,
 )
 
-UNKNOWN_EVERY_S: Final = 30.0  # Minimum interval between fetches that an unknown key triggers.
-FIRST_EVERY_S: Final = 2.0  # The same interval while no keys have been loaded.
-FETCH_S: Final = 5.0
+REFETCH_INTERVAL_S: Final = 30.0  # Minimum interval between fetches that an unknown key triggers.
+INITIAL_RETRY_S: Final = 2.0  # The same interval while no keys have been loaded.
+FETCH_TIMEOUT_S: Final = 5.0
 FILE_BYTES_MAX: Final = 1024 * 1024  # For keys from a file or a URL.
 KEYS_MAX: Final = 100
-TRIED_MAX: Final = 8  # Keys that are tried for a token without a kid.
+KEYS_TRIED_MAX: Final = 8  # Keys that are tried for a token without a kid.
 TOKEN_CHARS_MAX: Final = 8_192
-REMEMBERED_MAX: Final = 10_000  # Cached valid tokens per worker.
-REMEMBERED_S: Final = 300.0  # Cache lifetime of a token without an exp claim.
+CACHE_SIZE: Final = 10_000  # Cached valid tokens per worker.
+CACHE_TTL_S: Final = 300.0  # Cache lifetime of a token without an exp claim.
 RSA_BITS_MIN: Final = 2_048
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*\.[A-Za-z0-9_-]+")
 # A token begins with `{` in Base64. The group is optional so that a failed candidate is consumed,
 # and not scanned again from each of its hyphens.
-_SOMEWHERE: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
+_EMBEDDED_TOKEN: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
 _ENCODED_SEPARATOR: Final = re.compile(r"%(?:26|3[BDbd])")
 _IN_QUERY: Final = re.compile(r"&(?i:access_token)=([^&]+)")
 _REALM: Final = re.compile(r"[ -~]{0,255}")
@@ -145,8 +145,8 @@ class Jwt(Plugin["Jwt.Config"]):
                     raise ValueError(f"the key file must be an absolute path, but is {file}")
             if self.jwks_url:
                 check_url(self.jwks_url, "https://login.example.com/jwks.json")
-            if self.refresh < UNKNOWN_EVERY_S:
-                raise ValueError(f"refresh must be at least {UNKNOWN_EVERY_S:g}s")
+            if self.refresh < REFETCH_INTERVAL_S:
+                raise ValueError(f"refresh must be at least {REFETCH_INTERVAL_S:g}s")
             for name in self.claims.values():
                 Headers(b"", b"").set(name, "")
             if _REALM.fullmatch(self.realm) is None:
@@ -155,18 +155,18 @@ class Jwt(Plugin["Jwt.Config"]):
 
         def _check_algorithms(self, source: str) -> None:
             for algorithm in self.algorithms:
-                least = _SECRET_BYTES.get(algorithm)
-                if (least is not None) != (source == "secret"):
+                min_bytes = _SECRET_BYTES.get(algorithm)
+                if (min_bytes is not None) != (source == "secret"):
                     raise ValueError(f"{algorithm} signatures cannot be verified with {source}")
-                if least is not None and len(self.secret.encode()) < least:
-                    raise ValueError(f"{algorithm} requires a secret of at least {least} bytes")
+                if min_bytes is not None and len(self.secret.encode()) < min_bytes:
+                    raise ValueError(f"{algorithm} requires a secret of at least {min_bytes} bytes")
 
     def start(self) -> None:
         """Load the keys, or start fetching them."""
         config = self.config
         self._jwt = library("jwt", "PyJWT")
-        self._mark_key = secrets.token_bytes(32)
-        self._good: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
+        self._digest_key = secrets.token_bytes(32)
+        self._cache: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
         self._headers = self.identity_headers = tuple(config.claims.values())
         # Some backends also split cookies at a space or a comma, and most ignore the name's case.
         name = re.escape(config.cookie.lower())  # The pattern starts with the name, for speed.
@@ -178,19 +178,19 @@ class Jwt(Plugin["Jwt.Config"]):
         realm = config.realm.replace("\\", "\\\\").replace('"', '\\"')
         self._scheme = f'Bearer realm="{realm}"'
         self._missing = reply(401, {"WWW-Authenticate": self._scheme})
-        self._no_keys = reply(503, {"Retry-After": f"{FIRST_EVERY_S:g}"})
+        self._no_keys = reply(503, {"Retry-After": f"{INITIAL_RETRY_S:g}"})
         self._fetch = Shared(self._fetch_keys)
-        self._asked = float("-inf")  # When the last fetch ended, successfully or not.
+        self._fetched_at = float("-inf")  # When the last fetch ended, successfully or not.
         self._keys: tuple[Key, ...] | None = None
         if config.secret:
             by_algorithm = {str(each): config.secret.encode() for each in config.algorithms}
             self._keys = (Key(None, by_algorithm),)
         elif file := config.key_file or config.jwks_file:
-            follow(self, file, lambda: self._take(self._keys_of_file()), "the previous keys")
+            follow(self, file, lambda: self._set_keys(self._load_key_file()), "the previous keys")
         else:
-            self.ctx.spawn(self._refresh(FIRST_EVERY_S))
+            self.ctx.spawn(self._refresh_keys(INITIAL_RETRY_S))
             self.ctx.every(
-                config.refresh, lambda: self.ctx.spawn(self._refresh(config.refresh / 2))
+                config.refresh, lambda: self.ctx.spawn(self._refresh_keys(config.refresh / 2))
             )
 
     def stop(self) -> None:
@@ -199,33 +199,33 @@ class Jwt(Plugin["Jwt.Config"]):
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
         """Allow the request if it has a valid token."""
-        token = self._token_of(req)
+        token = self._extract_token(req)
         if token is None:
             return self._missing
-        if req.query and _in_query(req.query) - {token}:
-            return self._refuse("the query string contains a second token")  # RFC 6750 2
-        return self._checked(req, token)
+        if req.query and _query_tokens(req.query) - {token}:
+            return self._reject("the query string contains a second token")  # RFC 6750 2
+        return self._authenticate(req, token)
 
-    def _checked(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
-        mark = blake2b(token.encode("latin-1"), digest_size=16, key=self._mark_key).digest()
-        known = self._good.get(mark)
-        if known is not None:
-            if self.ctx.now() < known[0]:
-                self._let_in(req, token, known[1])
+    def _authenticate(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
+        cache_key = blake2b(token.encode("latin-1"), digest_size=16, key=self._digest_key).digest()
+        cached = self._cache.get(cache_key)
+        if cached is not None:
+            if self.ctx.now() < cached[0]:
+                self._allow_request(req, token, cached[1])
                 return None
-            del self._good[mark]
+            del self._cache[cache_key]
         if self._keys is None:
-            return self._after_fetch(req, token, mark, FIRST_EVERY_S)
+            return self._refresh_and_verify(req, token, cache_key, INITIAL_RETRY_S)
         try:
-            return self._judge(req, token, mark)
+            return self._verify_and_allow(req, token, cache_key)
         except UnknownKeyError as error:
-            if self.config.jwks_url and self.ctx.now() >= self._asked + UNKNOWN_EVERY_S:
-                return self._after_fetch(req, token, mark, UNKNOWN_EVERY_S)
-            return self._refuse(str(error))
+            if self.config.jwks_url and self.ctx.now() >= self._fetched_at + REFETCH_INTERVAL_S:
+                return self._refresh_and_verify(req, token, cache_key, REFETCH_INTERVAL_S)
+            return self._reject(str(error))
 
     # Tokens.
 
-    def _token_of(self, req: Request) -> str | None:
+    def _extract_token(self, req: Request) -> str | None:
         """Return the unverified token, None if there is none, or "" if it is ambiguous."""
         config = self.config
         values = req.headers.all(config.header)
@@ -235,32 +235,32 @@ class Jwt(Plugin["Jwt.Config"]):
                 return rest.strip(" ")
             if config.header != "authorization":
                 return values[0]
-            if values[0].count(".") >= 2 and any(_SOMEWHERE.findall(values[0])):
+            if values[0].count(".") >= 2 and any(_EMBEDDED_TOKEN.findall(values[0])):
                 return ""  # A token under another scheme, which a backend might accept.
         elif values:
             return ""  # With two headers, the backend might read the unverified one.
         return req.cookie(config.cookie) if config.cookie else None
 
-    def _judge(self, req: Request, token: str, mark: bytes) -> Reply | None:
+    def _verify_and_allow(self, req: Request, token: str, cache_key: bytes) -> Reply | None:
         try:
-            claims = self._claims_of(token)
+            claims = self._verify_token(token)
             values = tuple(claim_as_field(claims.get(name)) for name in self.config.claims)
         except UnknownKeyError:
             raise
         except (TokenError, ValueError) as error:
-            return self._refuse(str(error))
-        self._remember(mark, claims, values)
-        self._let_in(req, token, values)
+            return self._reject(str(error))
+        self._cache_token(cache_key, claims, values)
+        self._allow_request(req, token, values)
         return None
 
-    def _claims_of(self, token: str) -> dict[str, Any]:
+    def _verify_token(self, token: str) -> dict[str, Any]:
         """Verify a token and return its claims. Raise TokenError if it is invalid."""
         jwt = self._jwt
         if len(token) > TOKEN_CHARS_MAX or _TOKEN.fullmatch(token) is None:
             raise TokenError("the token is not a JWT")
         try:
             head = jwt.get_unverified_header(token)
-            claims = self._verified_claims(token, head)
+            claims = self._decode_with_keys(token, head)
         except jwt.ExpiredSignatureError:
             raise TokenError("the token has expired") from None
         except jwt.ImmatureSignatureError:
@@ -277,7 +277,7 @@ class Jwt(Plugin["Jwt.Config"]):
             raise TokenError("the token is from a different issuer")
         return claims
 
-    def _verified_claims(self, token: str, head: dict[str, Any]) -> dict[str, Any]:
+    def _decode_with_keys(self, token: str, head: dict[str, Any]) -> dict[str, Any]:
         config, jwt = self.config, self._jwt
         algorithm, kid = head.get("alg"), head.get("kid")
         if not isinstance(algorithm, str) or algorithm not in config.algorithms:
@@ -289,7 +289,7 @@ class Jwt(Plugin["Jwt.Config"]):
         ]
         if not keys:
             raise UnknownKeyError("the signing key is unknown")
-        for key in keys[:TRIED_MAX]:
+        for key in keys[:KEYS_TRIED_MAX]:
             self._verified()
             try:
                 claims: dict[str, Any] = jwt.decode(
@@ -300,7 +300,7 @@ class Jwt(Plugin["Jwt.Config"]):
                     leeway=config.leeway,
                     options={
                         "require": config.require,
-                        "verify_iss": False,  # See `_claims_of`.
+                        "verify_iss": False,  # See `_verify_token`.
                         # Many issuers put a numeric ID here, contrary to RFC 7519 4.1.2.
                         "verify_sub": False,
                         "verify_jti": False,
@@ -311,17 +311,17 @@ class Jwt(Plugin["Jwt.Config"]):
             return claims
         raise jwt.InvalidSignatureError
 
-    def _remember(
-        self, mark: bytes, claims: dict[str, Any], values: tuple[str | None, ...]
+    def _cache_token(
+        self, cache_key: bytes, claims: dict[str, Any], values: tuple[str | None, ...]
     ) -> None:
-        left = REMEMBERED_S
+        ttl = CACHE_TTL_S
         if "exp" in claims:
-            left = int(claims["exp"]) + self.config.leeway - datetime.now(UTC).timestamp()
-        if len(self._good) >= REMEMBERED_MAX:
-            del self._good[next(iter(self._good))]
-        self._good[mark] = (self.ctx.now() + left, values)
+            ttl = int(claims["exp"]) + self.config.leeway - datetime.now(UTC).timestamp()
+        if len(self._cache) >= CACHE_SIZE:
+            del self._cache[next(iter(self._cache))]
+        self._cache[cache_key] = (self.ctx.now() + ttl, values)
 
-    def _let_in(self, req: Request, token: str, values: tuple[str | None, ...]) -> None:
+    def _allow_request(self, req: Request, token: str, values: tuple[str | None, ...]) -> None:
         """Pass the claims to the backend, replacing the client's values of those headers."""
         for name, value in zip(self._headers, values, strict=True):
             set_or_remove(req.headers, name, value)
@@ -330,9 +330,9 @@ class Jwt(Plugin["Jwt.Config"]):
         elif "-" in self.config.header and (value := req.headers.get(self.config.header)):
             req.headers.set(self.config.header, value)  # Drops look-alikes such as X.Token.
         if self.config.cookie:
-            self._drop_unchecked(req, token)
+            self._drop_unverified_cookies(req, token)
 
-    def _drop_unchecked(self, req: Request, token: str) -> None:
+    def _drop_unverified_cookies(self, req: Request, token: str) -> None:
         """
         Remove token cookies other than the verified one, because a backend might use them.
 
@@ -340,75 +340,79 @@ class Jwt(Plugin["Jwt.Config"]):
         an error.
         """
         pairs = split_cookies(req.headers.all("cookie"))
-        kept = [pair for pair in pairs if _value_of(pair) == token or not self._may_be_ours(pair)]
-        if len(kept) < len(pairs):
-            rest = ";".join(kept).strip()
+        retained = [
+            pair
+            for pair in pairs
+            if _cookie_value(pair) == token or not self._may_be_token_cookie(pair)
+        ]
+        if len(retained) < len(pairs):
+            rest = ";".join(retained).strip()
             set_or_remove(req.headers, "cookie", rest or None)
 
-    def _may_be_ours(self, pair: str) -> bool:
+    def _may_be_token_cookie(self, pair: str) -> bool:
         """Whether a backend could read the token's cookie in this one, decoded or as it is."""
-        forms = (pair, _decoded(pair)) if "%" in pair else (pair,)
+        forms = (pair, _url_decode(pair)) if "%" in pair else (pair,)
         # Some letters outside ASCII equal an ASCII letter only in upper case.
         return self._cookie.search(";".join(forms).upper().lower()) is not None
 
-    def _refuse(self, why: str) -> Reply:
+    def _reject(self, reason: str) -> Reply:
         self._refused()
-        said = f'{self._scheme}, error="invalid_token", error_description="{why}"'
-        return reply(401, {"WWW-Authenticate": said})
+        challenge = f'{self._scheme}, error="invalid_token", error_description="{reason}"'
+        return reply(401, {"WWW-Authenticate": challenge})
 
     # Keys.
 
-    async def _after_fetch(
-        self, req: Request, token: str, mark: bytes, since: float
+    async def _refresh_and_verify(
+        self, req: Request, token: str, cache_key: bytes, min_interval: float
     ) -> Reply | None:
         """Refresh the keys, and then verify the token."""
-        await self._refresh(since)
+        await self._refresh_keys(min_interval)
         if self._keys is None:
             return self._no_keys
         try:
-            return self._judge(req, token, mark)
+            return self._verify_and_allow(req, token, cache_key)
         except UnknownKeyError as error:
-            return self._refuse(str(error))
+            return self._reject(str(error))
 
-    async def _refresh(self, since: float) -> None:
-        """Fetch the keys, unless the last fetch was within `since` seconds."""
-        if self.ctx.now() >= self._asked + since:
-            await self._fetch.answer()
+    async def _refresh_keys(self, min_interval: float) -> None:
+        """Fetch the keys, unless the last fetch was within `min_interval` seconds."""
+        if self.ctx.now() >= self._fetched_at + min_interval:
+            await self._fetch.result()
 
     async def _fetch_keys(self) -> None:
         try:
-            keys = await _fetched(self.config.jwks_url, self.config.algorithms)
+            keys = await _fetch_jwks(self.config.jwks_url, self.config.algorithms)
         except ValueError as error:
             self._fetch_failed()
-            kept = "the previous keys stay in use" if self._keys else "no keys are available yet"
-            self.ctx.log.error("jwt: cannot fetch keys, %s: %s", kept, error)
+            effect = "the previous keys stay in use" if self._keys else "no keys are available yet"
+            self.ctx.log.error("jwt: cannot fetch keys, %s: %s", effect, error)
         else:
-            self._take(keys)
+            self._set_keys(keys)
         finally:
-            self._asked = self.ctx.now()
+            self._fetched_at = self.ctx.now()
 
-    def _keys_of_file(self) -> tuple[Key, ...]:
+    def _load_key_file(self) -> tuple[Key, ...]:
         config = self.config
         file = config.key_file or config.jwks_file
         content = read_file(file, FILE_BYTES_MAX)
         try:
             if config.jwks_file:
-                return _key_set(content, config.algorithms)
-            return (_pem_key(content, config.algorithms),)
+                return _parse_jwks(content, config.algorithms)
+            return (_parse_pem_key(content, config.algorithms),)
         except ValueError as error:
             raise ValueError(f"{file}: {error}") from None
 
-    def _take(self, keys: tuple[Key, ...]) -> None:
+    def _set_keys(self, keys: tuple[Key, ...]) -> None:
         """Replace the keys, and clear the cache of tokens that the old keys verified."""
         self._keys = keys
-        self._good.clear()
+        self._cache.clear()
 
 
-def _key_set(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
+def _parse_jwks(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
     """Parse a JWKS (RFC 7517), skipping unusable keys. Raise ValueError if none is usable."""
     try:
-        written = json.loads(content)["keys"]
-        found = [_key_in(each, algorithms) for each in written[:KEYS_MAX]]
+        jwks = json.loads(content)["keys"]
+        found = [_parse_jwk(each, algorithms) for each in jwks[:KEYS_MAX]]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         raise ValueError("the content is not a valid JSON Web Key Set") from None
     keys = tuple(key for key in found if key.by_algorithm)
@@ -417,17 +421,19 @@ def _key_set(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
     return keys
 
 
-def _key_in(written: dict[str, Any], algorithms: Iterable[str]) -> Key:
+def _parse_jwk(jwk: dict[str, Any], algorithms: Iterable[str]) -> Key:
     jwt = library("jwt", "PyJWT")
-    kid, kind, curve = written.get("kid"), written["kty"], written.get("crv")
-    fitting = _RSA if kind == "RSA" else {_CURVES.get(str(curve))} if kind in ("EC", "OKP") else ()
-    if written.get("use", "sig") != "sig" or "verify" not in written.get("key_ops", ["verify"]):
-        fitting = ()  # The key has another purpose, such as encryption.
+    kid, kind, curve = jwk.get("kid"), jwk["kty"], jwk.get("crv")
+    supported = (
+        _RSA if kind == "RSA" else {_CURVES.get(str(curve))} if kind in ("EC", "OKP") else ()
+    )
+    if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]):
+        supported = ()  # The key has another purpose, such as encryption.
     by_algorithm = {}
     for algorithm in algorithms:
-        if algorithm in fitting and written.get("alg", algorithm) == algorithm:
+        if algorithm in supported and jwk.get("alg", algorithm) == algorithm:
             try:
-                key = jwt.PyJWK(written, algorithm).key
+                key = jwt.PyJWK(jwk, algorithm).key
             except (jwt.PyJWTError, ValueError, TypeError, KeyError):
                 continue  # One invalid key must not disable the others.
             if kind != "RSA" or key.key_size >= RSA_BITS_MIN:
@@ -435,7 +441,7 @@ def _key_in(written: dict[str, Any], algorithms: Iterable[str]) -> Key:
     return Key(kid if isinstance(kid, str) else None, by_algorithm)
 
 
-def _pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
+def _parse_pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
     jwt = library("jwt", "PyJWT")
     if b"PRIVATE KEY" in content:
         raise ValueError(
@@ -460,19 +466,19 @@ def _pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
     return Key(None, by_algorithm)
 
 
-async def _fetched(url: str, algorithms: Iterable[str]) -> tuple[Key, ...]:
+async def _fetch_jwks(url: str, algorithms: Iterable[str]) -> tuple[Key, ...]:
     """Fetch and parse a JWKS. Raise ValueError on any failure."""
-    content = await _body_of(url)
+    content = await _http_get(url)
     try:
-        return _key_set(content, algorithms)
+        return _parse_jwks(content, algorithms)
     except ValueError as error:
         raise ValueError(f"{url}: {error}") from None
 
 
-async def _body_of(url: str) -> bytes:
+async def _http_get(url: str) -> bytes:
     # The import takes 0.25 s, which would block the event loop.
     aiohttp = await asyncio.to_thread(importlib.import_module, "aiohttp")
-    timeout = aiohttp.ClientTimeout(total=FETCH_S)
+    timeout = aiohttp.ClientTimeout(total=FETCH_TIMEOUT_S)
     # Since Python 3.13, aiohttp's default context rejects many private CAs. It would also miss
     # newly installed ones.
     connector = aiohttp.TCPConnector(ssl=await asyncio.to_thread(client_context))
@@ -485,22 +491,22 @@ async def _body_of(url: str) -> bytes:
                 raise ValueError(f"{url} returned status {response.status}")
             return await body_of(response, FILE_BYTES_MAX)
     except TimeoutError:
-        raise ValueError(f"{url} did not respond within {FETCH_S:g} s") from None
+        raise ValueError(f"{url} did not respond within {FETCH_TIMEOUT_S:g} s") from None
     except (aiohttp.ClientError, OSError) as error:
         raise ValueError(f"{url}: {error}") from None
 
 
-def _value_of(pair: str) -> str:
+def _cookie_value(pair: str) -> str:
     return pair.partition("=")[2].strip(" \t")
 
 
-def _decoded(text: str) -> str:
-    return percent_decoded(text).decode(errors="replace")
+def _url_decode(text: str) -> str:
+    return percent_decode(text).decode(errors="replace")
 
 
-def _in_query(query: str) -> set[str]:
+def _query_tokens(query: str) -> set[str]:
     """Return the values of the `access_token` query parameter (RFC 6750 2.3)."""
     # The query is decoded as a whole, so an encoded separator must not turn into a real one.
     # Some backends split at `;`.
-    fields = _decoded(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")
+    fields = _url_decode(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")
     return set(_IN_QUERY.findall("&" + fields))

@@ -22,7 +22,7 @@ from lb.plugin import (
 )
 from lb.plugin.external import follow, read_file
 
-LOOK_S: Final = 1.0  # Polling interval of the flag file.
+POLL_INTERVAL_S: Final = 1.0  # Polling interval of the flag file.
 PAGE_BYTES_MAX: Final = 1 << 20
 
 
@@ -72,21 +72,21 @@ class Maintenance(Plugin["Maintenance.Config"]):
         """Load the page, and start polling the flag file."""
         config = self.config
         if config.page is not None:
-            follow(self, config.page, self._read, "the previous page")
+            follow(self, config.page, self._load_page, "the previous page")
         else:
-            self._say(config.body)
+            self._build_reply(config.body)
         self._allowed = Networks(config.allow)
-        self._open = [path.rstrip("/") for path in config.exempt_paths]
-        self._closed = config.flag_file is None
+        self._exempt = [path.rstrip("/") for path in config.exempt_paths]
+        self._enabled = config.flag_file is None
         if config.flag_file is not None:
-            self._look()
-            self.ctx.every(LOOK_S, self._look)
+            self._poll_flag_file()
+            self.ctx.every(POLL_INTERVAL_S, self._poll_flag_file)
 
-    def _read(self) -> None:
+    def _load_page(self) -> None:
         assert self.config.page is not None, "internal error: no maintenance page is set"
-        self._say(read_file(self.config.page, PAGE_BYTES_MAX))
+        self._build_reply(read_file(self.config.page, PAGE_BYTES_MAX))
 
-    def _say(self, body: str | bytes) -> None:
+    def _build_reply(self, body: str | bytes) -> None:
         """Build the maintenance response with this body."""
         config = self.config
         fields = {
@@ -98,21 +98,21 @@ class Maintenance(Plugin["Maintenance.Config"]):
 
     def on_request(self, req: Request) -> Reply | None:
         """Return the maintenance response, unless the client or the path is exempt."""
-        if not self._closed or (self._open and self._stays_open(req)):
+        if not self._enabled or (self._exempt and self._is_exempt(req)):
             return None
         if req.client in self._allowed:
             return None
         return self._reply
 
-    def _look(self) -> None:
+    def _poll_flag_file(self) -> None:
         assert self.config.flag_file is not None, "internal error: no flag_file is set"
-        closed = os.path.exists(self.config.flag_file)
-        if closed != self._closed:
-            self._closed = closed
-            self.ctx.log.warning("maintenance: %s", "mode is on" if closed else "mode is off")
+        enabled = os.path.exists(self.config.flag_file)
+        if enabled != self._enabled:
+            self._enabled = enabled
+            self.ctx.log.warning("maintenance: %s", "mode is on" if enabled else "mode is off")
 
-    def _stays_open(self, req: Request) -> bool:
+    def _is_exempt(self, req: Request) -> bool:
         return all(
-            any(path == each or path.startswith(each + "/") for each in self._open)
+            any(path == each or path.startswith(each + "/") for each in self._exempt)
             for path in {req.path, req.path_with_params}
         )

@@ -13,15 +13,15 @@ from enum import Enum, auto
 from typing import Any, Final, Literal
 
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Request, Result, Share, Size, option
-from lb.plugin.external import AUTOMATIC, Web, as_utf8, check_url
+from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, check_url
 
-AT_ONCE_MAX: Final = 500
-HELD_BYTES_MAX: Final = 256 * 1024 * 1024  # All buffered bodies together, per worker.
-ANSWER_BYTES_MAX: Final = 256 * 1024  # The connection is closed if a response is larger.
-SAID_EVERY_S: Final = 10.0  # Minimum interval between logged failures.
+CONCURRENT_MAX: Final = 500
+BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024  # All buffered bodies together, per worker.
+RESPONSE_BYTES_MAX: Final = 256 * 1024  # The connection is closed if a response is larger.
+LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
 
 
-class CopyStage(Enum):
+class MirrorStage(Enum):
     """The state of a mirrored request."""
 
     COLLECTING = auto()
@@ -30,14 +30,14 @@ class CopyStage(Enum):
 
 
 @dataclass(slots=True)
-class Copy:
+class MirroredRequest:
     """A mirrored request."""
 
     method: str
     url: str
     headers: list[tuple[str, str]]
     body: bytearray = field(default_factory=bytearray)
-    stage: CopyStage = CopyStage.COLLECTING
+    stage: MirrorStage = MirrorStage.COLLECTING
 
 
 class Mirror(Plugin["Mirror.Config"]):
@@ -73,12 +73,12 @@ class Mirror(Plugin["Mirror.Config"]):
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
-            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX}")
-            if self.max_concurrent * self.body_max > HELD_BYTES_MAX:
+            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
+                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX}")
+            if self.max_concurrent * self.body_max > BUFFERED_BYTES_MAX:
                 raise ValueError(
                     "max_concurrent multiplied by body_max must be at most "
-                    f"{HELD_BYTES_MAX >> 20}MiB"
+                    f"{BUFFERED_BYTES_MAX >> 20}MiB"
                 )
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout must be greater than 0 and at most 60s")
@@ -88,11 +88,11 @@ class Mirror(Plugin["Mirror.Config"]):
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""
         config = self.config
-        self._web = Web(config.max_concurrent, config.timeout)
+        self._http = Web(config.max_concurrent, config.timeout)
         self._running = 0
-        self._said = -SAID_EVERY_S
+        self._logged_at = -LOG_INTERVAL_S
         self._base = config.url.rstrip("/")
-        self._left_out = {*config.strip, config.marker_header}
+        self._stripped = {*config.strip, config.marker_header}
         self._state = f"mirror/{self.ctx.config_path}"
         self._sent, self._failed = self.ctx.count("sent"), self.ctx.count("failed")
         self._dropped = self.ctx.count("dropped")
@@ -100,7 +100,7 @@ class Mirror(Plugin["Mirror.Config"]):
 
     def stop(self) -> None:
         """Close the connections to the mirror."""
-        self._web.close()
+        self._http.close()
 
     def on_request(self, req: Request) -> None:
         """Copy the request head. Send it now, or after the body has been collected."""
@@ -120,12 +120,12 @@ class Mirror(Plugin["Mirror.Config"]):
             self._dropped()
             return
         self._running += 1
-        copy = Copy(req.method, self._base + req.target, self._headers_of(req))
+        copy = MirroredRequest(req.method, self._base + req.target, self._build_headers(req))
         if req.has_body:
             req.state[self._state] = copy
-            req.watch_body(Collector(self, copy))
+            req.watch_body(BodyCollector(self, copy))
         else:
-            self.launch(copy)
+            self.send_in_background(copy)
 
     def on_finish(self, req: Request, result: Result) -> None:
         """Drop a copy whose body was never completed."""
@@ -133,25 +133,25 @@ class Mirror(Plugin["Mirror.Config"]):
         if copy is not None:
             self.drop(copy)
 
-    def launch(self, copy: Copy) -> None:
+    def send_in_background(self, copy: MirroredRequest) -> None:
         """Send a complete copy in the background."""
-        if copy.stage is CopyStage.COLLECTING:
-            copy.stage = CopyStage.SENT
+        if copy.stage is MirrorStage.COLLECTING:
+            copy.stage = MirrorStage.SENT
             self.ctx.spawn(self._send(copy))
 
-    def drop(self, copy: Copy, *, too_large: bool = False) -> None:
+    def drop(self, copy: MirroredRequest, *, too_large: bool = False) -> None:
         """Discard a copy, unless it has already been sent or dropped."""
-        if copy.stage is CopyStage.COLLECTING:
-            copy.stage = CopyStage.DROPPED
+        if copy.stage is MirrorStage.COLLECTING:
+            copy.stage = MirrorStage.DROPPED
             copy.body.clear()
             self._running -= 1
             (self._too_large if too_large else self._dropped)()
 
-    def _headers_of(self, req: Request) -> list[tuple[str, str]]:
+    def _build_headers(self, req: Request) -> list[tuple[str, str]]:
         headers = [
             (name, as_utf8(value))
             for name, value in req.headers
-            if name.lower() not in self._left_out
+            if name.lower() not in self._stripped
         ]
         if self.config.host == "keep" and req.host:
             headers.append(("Host", req.host))
@@ -164,40 +164,40 @@ class Mirror(Plugin["Mirror.Config"]):
         ]
         return headers
 
-    async def _send(self, copy: Copy) -> None:
+    async def _send(self, copy: MirroredRequest) -> None:
         try:
-            session = await self._web.session()
+            session = await self._http.session()
             yarl: Any = importlib.import_module("yarl")  # A dependency of aiohttp.
             async with session.request(
                 copy.method,
                 yarl.URL(copy.url, encoded=True),  # Do not normalise or re-encode the path.
                 headers=copy.headers,
                 data=bytes(copy.body) if copy.body else None,
-                skip_auto_headers=AUTOMATIC,
+                skip_auto_headers=AUTO_HEADERS,
                 allow_redirects=False,
-            ) as answer:
-                left = ANSWER_BYTES_MAX
-                while left > 0 and (piece := await answer.content.readany()):
-                    left -= len(piece)
+            ) as response:
+                remaining = RESPONSE_BYTES_MAX
+                while remaining > 0 and (piece := await response.content.readany()):
+                    remaining -= len(piece)
             self._sent()
-        except self._web.errors as error:
+        except self._http.errors as error:
             self._failed()
-            self._say(error)
+            self._log_failure(error)
         finally:
             self._running -= 1
 
-    def _say(self, error: Exception) -> None:
+    def _log_failure(self, error: Exception) -> None:
         now = self.ctx.now()
-        if now - self._said >= SAID_EVERY_S:
-            self._said = now
-            why = str(error) or type(error).__name__
-            self.ctx.log.warning("mirror: cannot send a request to %s: %s", self.config.url, why)
+        if now - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = now
+            reason = str(error) or type(error).__name__
+            self.ctx.log.warning("mirror: cannot send a request to %s: %s", self.config.url, reason)
 
 
-class Collector:
+class BodyCollector:
     """A `Watcher` that buffers a request body, up to `body_max`."""
 
-    def __init__(self, mirror: Mirror, copy: Copy) -> None:
+    def __init__(self, mirror: Mirror, copy: MirroredRequest) -> None:
         self._mirror = mirror
         self._copy = copy
         self._bytes_max = mirror.config.body_max
@@ -205,7 +205,7 @@ class Collector:
     def chunk(self, data: bytes) -> None:
         """Buffer a chunk, or drop the copy if it becomes too large."""
         copy = self._copy
-        if copy.stage is not CopyStage.COLLECTING:
+        if copy.stage is not MirrorStage.COLLECTING:
             return
         if len(copy.body) + len(data) > self._bytes_max:
             self._mirror.drop(copy, too_large=True)
@@ -214,4 +214,4 @@ class Collector:
 
     def end(self) -> None:
         """Send the completed copy."""
-        self._mirror.launch(self._copy)
+        self._mirror.send_in_background(self._copy)

@@ -24,8 +24,8 @@ from html import escape
 from typing import Any, Final
 from urllib.parse import quote_plus, urlencode
 
-from lb.http.header_lists import without_cookies
-from lb.http.paths import percent_decoded
+from lb.http.header_lists import remove_cookies
+from lb.http.paths import percent_decode
 from lb.plugin import (
     Duration,
     HeaderName,
@@ -39,7 +39,7 @@ from lb.plugin import (
     reply,
 )
 from lb.plugin.external import (
-    AUTOMATIC,
+    AUTO_HEADERS,
     Shared,
     Web,
     body_of,
@@ -49,17 +49,17 @@ from lb.plugin.external import (
 )
 
 SECRET_MIN: Final = 16
-AT_ONCE_MAX: Final = 100  # Concurrent requests to the provider, per worker.
+CONCURRENT_MAX: Final = 100  # Concurrent requests to the provider, per worker.
 TIMEOUT_MAX_S: Final = 10.0  # A login makes up to three requests, and a hook may take 30 s.
-SAID_BYTES_MAX: Final = 4_096  # Bytes of an error response that are examined for the log.
-ANSWER_BYTES_MAX: Final = 256 * 1024
+ERROR_BYTES_MAX: Final = 4_096  # Bytes of an error response that are examined for the log.
+RESPONSE_BYTES_MAX: Final = 256 * 1024
 COOKIE_CHARS_MAX: Final = 3_800  # Browsers drop a cookie of over 4,096 bytes with its attributes.
 QUERY_FIELDS_MAX: Final = 32  # A provider's redirect has about five.
 TARGET_CHARS_MAX: Final = 1_000  # If the original target is longer, the login returns to "/".
-LOGIN_S: Final = 3_600.0  # The time allowed for completing a login.
+LOGIN_TIMEOUT_S: Final = 3_600.0  # The time allowed for completing a login.
 LEEWAY_S: Final = 60.0  # Allowed clock skew with the provider.
-LOOKED_EVERY_S: Final = 3_600.0  # Refresh interval of the discovery document.
-SAID_EVERY_S: Final = 10.0  # Minimum interval between logged provider errors.
+DISCOVERY_INTERVAL_S: Final = 3_600.0  # Refresh interval of the discovery document.
+LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged provider errors.
 _NO_STORE: Final = ("Cache-Control", "no-store")
 
 Claims = dict[str, Any]
@@ -129,133 +129,148 @@ class Oidc(Plugin["Oidc.Config"]):
         """Derive the cookie keys, and start discovery so that provider errors are logged early."""
         config = self.config
         self.identity_headers = tuple(config.claims.values())
-        self._kept = sorted({*config.claims, *config.allow})
+        self._stored_claims = sorted({*config.claims, *config.allow})
         # Bind the keys to the provider and the claim settings, so that a session is not valid for a
         # differently configured use. A claim that is not forwarded is stored only as far as it
         # matches `allow`, so those values are included.
-        looked_for = {
+        required = {
             name: sorted(config.allow[name]) for name in config.allow.keys() - config.claims
         }
-        about = [config.issuer, config.client_id, sorted(config.claims), looked_for]
-        whose = json.dumps(about, sort_keys=True).encode()
-        self._keys = [hmac.digest(each.encode(), whose, "sha256") for each in config.cookie_secret]
-        mark = sha256(whose).hexdigest()[:8]
-        self._names = {
-            "http": (f"lb_session_{mark}", f"lb_login_{mark}"),
+        scope = [config.issuer, config.client_id, sorted(config.claims), required]
+        context = json.dumps(scope, sort_keys=True).encode()
+        self._keys = [
+            hmac.digest(each.encode(), context, "sha256") for each in config.cookie_secret
+        ]
+        mac = sha256(context).hexdigest()[:8]
+        self._cookie_names = {
+            "http": (f"lb_session_{mac}", f"lb_login_{mac}"),
             # Browsers accept `__Host-` cookies only from this exact host, and only over TLS.
-            "https": (f"__Host-lb_session_{mark}", f"__Host-lb_login_{mark}"),
+            "https": (f"__Host-lb_session_{mac}", f"__Host-lb_login_{mac}"),
         }
-        self.private_cookies = tuple(name for names in self._names.values() for name in names)
-        self._web = Web(AT_ONCE_MAX, config.timeout, abroad=True)
+        self.private_cookies = tuple(
+            name for names in self._cookie_names.values() for name in names
+        )
+        self._http = Web(CONCURRENT_MAX, config.timeout, use_proxy_env=True)
         self._provider: Claims | None = None  # The discovery document.
-        self._about = Shared(self._discover)
-        self._said = -SAID_EVERY_S
+        self._discovery = Shared(self._discover)
+        self._logged_at = -LOG_INTERVAL_S
         self._logins = self.ctx.count("logins")
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
-        self.ctx.spawn(self._look())
-        self.ctx.every(LOOKED_EVERY_S, lambda: self.ctx.spawn(self._look()))
+        self.ctx.spawn(self._refresh_discovery())
+        self.ctx.every(DISCOVERY_INTERVAL_S, lambda: self.ctx.spawn(self._refresh_discovery()))
 
     def stop(self) -> None:
         """Cancel discovery and close the connections to the provider."""
-        self._about.close()
-        self._web.close()
+        self._discovery.close()
+        self._http.close()
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply] | None:
         """Handle login and logout, and allow requests that have an authorized session."""
         if req.path == self.config.callback:
-            return self._guarded(req, self._finish_login(req))
+            return self._with_error_page(req, self._finish_login(req))
         if req.path == self.config.logout:
             return self._log_out(req)
-        claims = self._session_of(req)
+        claims = self._read_session(req)
         if claims is None:
-            if _is_page(req):
-                return self._guarded(req, self._begin_login(req, req.target))
+            if _is_navigation(req):
+                return self._with_error_page(req, self._begin_login(req, req.target))
             return reply(
                 401,
                 [_NO_STORE],
                 "This request needs a session cookie. Log in with a browser first.\n",
             )
-        if not self._allows(claims):
+        if not self._is_authorized(claims):
             self._denied()
-            words = "You are logged in, but you do not have permission to access this page."
-            return _page(403, words, self.config.logout, "Log out")
-        self._tell_backend(req, claims)
+            message = "You are logged in, but you do not have permission to access this page."
+            return _error_page(403, message, self.config.logout, "Log out")
+        self._forward_claims(req, claims)
         return None
 
     # Sessions
 
-    def _session_of(self, req: Request) -> Claims | None:
-        token = req.cookie(self._names[req.scheme][0])
-        return None if token is None else self._read("session", token)
+    def _read_session(self, req: Request) -> Claims | None:
+        token = req.cookie(self._cookie_names[req.scheme][0])
+        return None if token is None else self._verify_token("session", token)
 
-    def _allows(self, claims: Claims) -> bool:
+    def _is_authorized(self, claims: Claims) -> bool:
         return all(
-            any(_fits(value, wanted) for value in _values(claims.get(name)) for wanted in allowed)
+            any(
+                _claim_matches(value, wanted)
+                for value in _as_list(claims.get(name))
+                for wanted in allowed
+            )
             for name, allowed in self.config.allow.items()
         )
 
-    def _tell_backend(self, req: Request, claims: Claims) -> None:
+    def _forward_claims(self, req: Request, claims: Claims) -> None:
         """Pass the claims to the backend, replacing client values, and strip the login cookies."""
         for name, header in self.config.claims.items():
             set_or_remove(req.headers, header, claim_as_field(claims.get(name)))
-        theirs = without_cookies(req.headers.all("cookie"), self.private_cookies)
-        set_or_remove(req.headers, "cookie", theirs)
+        cookies = remove_cookies(req.headers.all("cookie"), self.private_cookies)
+        set_or_remove(req.headers, "cookie", cookies)
 
     # Logging in
 
     async def _begin_login(self, req: Request, target: str) -> Reply:
         """Redirect to the provider, and set a cookie that binds the login to this browser."""
-        provider = self._provider or await self._about.answer()
-        name = self._names[req.scheme][1]
+        provider = self._provider or await self._discovery.result()
+        name = self._cookie_names[req.scheme][1]
         browser = req.cookie(name) or secrets.token_urlsafe(18)
         key = self._keys[0]
-        begun = {
+        login = {
             "target": target if len(target) <= TARGET_CHARS_MAX else "/",
-            "browser": _mark(key, "browser", browser),
+            "browser": _hmac_of(key, "browser", browser),
         }
-        state = self._signed("login", begun, LOGIN_S)
-        challenge = _base64(sha256(_mark(key, "verifier", browser, state).encode()).digest())
-        asked = {
+        state = self._sign_token("login", login, LOGIN_TIMEOUT_S)
+        challenge = _base64(sha256(_hmac_of(key, "verifier", browser, state).encode()).digest())
+        params = {
             "response_type": "code",
             "client_id": self.config.client_id,
             "redirect_uri": self._redirect_uri(req),
             "scope": " ".join(self.config.scopes),
             "state": state,
-            "nonce": _mark(key, "nonce", browser, state),
+            "nonce": _hmac_of(key, "nonce", browser, state),
             "code_challenge": challenge,
             "code_challenge_method": "S256",
         }
-        where = _with_query(provider["authorization_endpoint"], asked)
-        return reply(302, [("Location", where), _cookie(req, name, browser, LOGIN_S), _NO_STORE])
+        location = _with_query(provider["authorization_endpoint"], params)
+        return reply(
+            302,
+            [
+                ("Location", location),
+                _set_cookie_header(req, name, browser, LOGIN_TIMEOUT_S),
+                _NO_STORE,
+            ],
+        )
 
     async def _finish_login(self, req: Request) -> Reply:
         """Handle the provider's redirect to the callback path, and create the session."""
-        query = _query(req)
-        browser, state = req.cookie(self._names[req.scheme][1]), query.get("state", "")
-        begun = self._read("login", state)
-        if begun is None or not browser:
+        query = _parse_query(req)
+        browser, state = req.cookie(self._cookie_names[req.scheme][1]), query.get("state", "")
+        login = self._verify_token("login", state)
+        if login is None or not browser:
             raise LoginError(400, "This login has expired, or was started in a different browser.")
-        home = ("Location", self._home(req))
-        if self._session_of(req) is not None:
+        home = ("Location", self._return_url(req))
+        if self._read_session(req) is not None:
             # The user navigated back to this page, or has logged in from another tab.
             return reply(302, [home, _NO_STORE])
-        marks = {_mark(key, "browser", browser): key for key in self._keys}
-        key = marks.get(begun["browser"])
+        macs = {_hmac_of(key, "browser", browser): key for key in self._keys}
+        key = macs.get(login["browser"])
         if key is None:
             # If several tabs start a login concurrently, the last one overwrites the others'
             # cookie.
-            return await self._begin_login(req, begun["target"])
+            return await self._begin_login(req, login["target"])
         if "code" not in query:
-            said = query.get("error_description") or query.get("error") or "nothing"
-            raise LoginError(403, f"The login provider returned an error: {said}")
-        claims = await self._claims_by(
+            detail = query.get("error_description") or query.get("error") or "nothing"
+            raise LoginError(403, f"The login provider returned an error: {detail}")
+        claims = await self._exchange_code(
             query["code"],
             self._redirect_uri(req),
-            _mark(key, "verifier", browser, state),
-            _mark(key, "nonce", browser, state),
+            _hmac_of(key, "verifier", browser, state),
+            _hmac_of(key, "nonce", browser, state),
         )
-        session = self._signed("session", claims, self.config.session_ttl)
+        session = self._sign_token("session", claims, self.config.session_ttl)
         if len(session) > COOKIE_CHARS_MAX:
             self.ctx.log.error(
                 "oidc: the claims (%d characters) do not fit into a cookie; configure fewer claims",
@@ -263,12 +278,16 @@ class Oidc(Plugin["Oidc.Config"]):
             )
             raise LoginError(500, "Your account data is too large for a session cookie.")
         self._logins()
-        name = self._names[req.scheme][0]
-        return reply(302, [home, _cookie(req, name, session, self.config.session_ttl), _NO_STORE])
+        name = self._cookie_names[req.scheme][0]
+        return reply(
+            302, [home, _set_cookie_header(req, name, session, self.config.session_ttl), _NO_STORE]
+        )
 
-    async def _claims_by(self, code: str, redirect_uri: str, verifier: str, nonce: str) -> Claims:
+    async def _exchange_code(
+        self, code: str, redirect_uri: str, verifier: str, nonce: str
+    ) -> Claims:
         """Exchange an authorization code for the claims to store in the session."""
-        config, provider = self.config, self._provider or await self._about.answer()
+        config, provider = self.config, self._provider or await self._discovery.result()
         form = {
             "grant_type": "authorization_code",
             "code": code,
@@ -276,36 +295,42 @@ class Oidc(Plugin["Oidc.Config"]):
             "code_verifier": verifier,
         }
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        ways = _values(provider.get("token_endpoint_auth_methods_supported", "client_secret_basic"))
-        if config.client_secret and "client_secret_basic" in ways:
-            both = f"{quote_plus(config.client_id)}:{quote_plus(config.client_secret)}"
-            headers["Authorization"] = f"Basic {b64encode(both.encode()).decode()}"
+        auth_methods = _as_list(
+            provider.get("token_endpoint_auth_methods_supported", "client_secret_basic")
+        )
+        if config.client_secret and "client_secret_basic" in auth_methods:
+            credentials = f"{quote_plus(config.client_id)}:{quote_plus(config.client_secret)}"
+            headers["Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
         else:
             form["client_id"] = config.client_id
             if config.client_secret:
                 form["client_secret"] = config.client_secret
-        answer = await self._ask(provider["token_endpoint"], headers, urlencode(form))
-        claims = self._judged(_payload(answer.get("id_token")), nonce)
-        missing = [name for name in self._kept if name not in claims]
-        if missing and "userinfo_endpoint" in provider and "access_token" in answer:
-            bearer = {"Authorization": f"Bearer {answer['access_token']}"}
-            more = await self._ask(provider["userinfo_endpoint"], bearer)
+        response = await self._fetch_json(provider["token_endpoint"], headers, urlencode(form))
+        claims = self._validate_id_token(_decode_id_token(response.get("id_token")), nonce)
+        missing = [name for name in self._stored_claims if name not in claims]
+        if missing and "userinfo_endpoint" in provider and "access_token" in response:
+            bearer = {"Authorization": f"Bearer {response['access_token']}"}
+            more = await self._fetch_json(provider["userinfo_endpoint"], bearer)
             if more.get("sub", "") == claims.get("sub"):  # Required by OIDC Core 5.3.2.
                 claims = more | claims
         if str(claims.get("email_verified", True)).lower() == "false":
             claims.pop("email", None)  # Anyone could have entered an unverified address.
         for name in config.claims:
             claim_as_field(claims.get(name))  # Fail on an invalid claim now, not on every request.
-        return {name: self._needed(name, claims[name]) for name in self._kept if name in claims}
+        return {
+            name: self._filter_claim(name, claims[name])
+            for name in self._stored_claims
+            if name in claims
+        }
 
-    def _judged(self, claims: Claims, nonce: str) -> Claims:
+    def _validate_id_token(self, claims: Claims, nonce: str) -> Claims:
         """
         Validate an ID token's claims for this login (OIDC Core 3.1.3.7). May raise ValueError.
         """
         config = self.config
         if claims.get("iss") != config.issuer:
             raise ValueError(f"the ID token is from a different issuer: {claims.get('iss')}")
-        if config.client_id not in _values(claims.get("aud")):
+        if config.client_id not in _as_list(claims.get("aud")):
             raise ValueError("the ID token is for a different client")
         if not isinstance(claims.get("exp"), int | float) or claims["exp"] + LEEWAY_S < _now():
             raise ValueError(
@@ -315,59 +340,61 @@ class Oidc(Plugin["Oidc.Config"]):
             raise ValueError("the ID token belongs to a different login attempt")
         return claims
 
-    def _needed(self, name: str, value: object) -> object:
+    def _filter_claim(self, name: str, value: object) -> object:
         """Reduce a list claim that is not forwarded, such as groups, to the values in `allow`."""
         if name in self.config.claims or not isinstance(value, list):
             return value
         wanted = self.config.allow[name]
-        return [each for each in value if any(_fits(each, allowed) for allowed in wanted)]
+        return [each for each in value if any(_claim_matches(each, allowed) for allowed in wanted)]
 
     async def _log_out(self, req: Request) -> Reply:
         """
         Delete the session cookie, and redirect to the provider's logout endpoint if it has one.
         """
         if self._provider is None:
-            await self._look()
+            await self._refresh_discovery()
         provider = self._provider or {}
-        gone = _cookie(req, self._names[req.scheme][0], "", 0.0)
+        expired = _set_cookie_header(req, self._cookie_names[req.scheme][0], "", 0.0)
         if "end_session_endpoint" not in provider:
-            return reply(200, [gone, _NO_STORE], "You are logged out.\n")
-        where = _with_query(provider["end_session_endpoint"], {"client_id": self.config.client_id})
-        return reply(302, [("Location", where), gone, _NO_STORE])
+            return reply(200, [expired, _NO_STORE], "You are logged out.\n")
+        location = _with_query(
+            provider["end_session_endpoint"], {"client_id": self.config.client_id}
+        )
+        return reply(302, [("Location", location), expired, _NO_STORE])
 
-    async def _guarded(self, req: Request, step: Awaitable[Reply]) -> Reply:
+    async def _with_error_page(self, req: Request, step: Awaitable[Reply]) -> Reply:
         """Run a login step, and return an error page if it fails."""
         try:
             return await step
         except LoginError as error:
             self._failed()
-            return _page(error.status, str(error), self._home(req))
-        except self._web.errors as error:
+            return _error_page(error.status, str(error), self._return_url(req))
+        except self._http.errors as error:
             self._failed()
-            self._complain(error)
-            words = "The login provider is unavailable or returned an invalid response."
-            return _page(502, words, self._home(req))
+            self._log_failure(error)
+            message = "The login provider is unavailable or returned an invalid response."
+            return _error_page(502, message, self._return_url(req))
 
-    def _home(self, req: Request) -> str:
+    def _return_url(self, req: Request) -> str:
         """Return the URL that the browser returns to after login."""
         target = req.target
         if req.path == self.config.callback:
-            begun = self._read("login", _query(req).get("state", ""))
-            target = "/" if begun is None else begun["target"]
+            login = self._verify_token("login", _parse_query(req).get("state", ""))
+            target = "/" if login is None else login["target"]
         return f"{req.scheme}://{req.host}{target}"
 
     # The provider
 
-    async def _look(self) -> None:
+    async def _refresh_discovery(self) -> None:
         """Refresh the discovery document. On failure, log the error and retain the previous one."""
         try:
-            await self._about.answer()
-        except self._web.errors as error:
-            self._complain(error)
+            await self._discovery.result()
+        except self._http.errors as error:
+            self._log_failure(error)
 
     async def _discover(self) -> Claims:
         issuer = self.config.issuer
-        found = await self._ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
+        found = await self._fetch_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
         if found.get("issuer") != issuer:
             raise ValueError(
                 f"the provider reports the issuer {found.get('issuer')}; set issuer to that value"
@@ -375,67 +402,69 @@ class Oidc(Plugin["Oidc.Config"]):
         for name in ("authorization_endpoint", "token_endpoint"):
             if name not in found:
                 raise ValueError(f"the discovery document has no {name}")
-            if not _is_as_safe(found[name], issuer):
+            if not _is_secure_endpoint(found[name], issuer):
                 raise ValueError(
                     f"{name} in the discovery document is invalid, or less secure than the"
                     " issuer URL"
                 )
         for name in ("userinfo_endpoint", "end_session_endpoint"):
-            if not _is_as_safe(found.get(name), issuer):
+            if not _is_secure_endpoint(found.get(name), issuer):
                 found.pop(name, None)  # These endpoints are optional.
         self._provider = found
         return found
 
-    async def _ask(self, url: str, headers: Iterable[Any] = (), form: str | None = None) -> Claims:
+    async def _fetch_json(
+        self, url: str, headers: Iterable[Any] = (), form: str | None = None
+    ) -> Claims:
         """Request a JSON object from the provider. Failures raise one of `Web.errors`."""
-        session = await self._web.session()
+        session = await self._http.session()
         async with session.request(
             "GET" if form is None else "POST",
             url,
             data=None if form is None else form.encode(),
             headers={"Accept": "application/json", **dict(headers)},
-            skip_auto_headers=AUTOMATIC,
+            skip_auto_headers=AUTO_HEADERS,
             allow_redirects=False,
-        ) as answer:
-            content = await body_of(answer, ANSWER_BYTES_MAX)
-        if answer.status != 200:
-            said = content[:SAID_BYTES_MAX].decode("latin-1")
+        ) as response:
+            content = await body_of(response, RESPONSE_BYTES_MAX)
+        if response.status != 200:
+            detail = content[:ERROR_BYTES_MAX].decode("latin-1")
             if secret := self.config.client_secret:  # Some providers echo the request.
-                said = said.replace(secret, "***").replace(quote_plus(secret), "***")
-            raise ValueError(f"{url} returned status {answer.status}: {said[:200]}")
+                detail = detail.replace(secret, "***").replace(quote_plus(secret), "***")
+            raise ValueError(f"{url} returned status {response.status}: {detail[:200]}")
         found = _read_json(content)
         if not isinstance(found, dict):
             raise ValueError(f"{url} returned an unexpected response")
         return {name: value for name, value in found.items() if value is not None}
 
-    def _complain(self, error: Exception) -> None:
-        if self.ctx.now() - self._said >= SAID_EVERY_S:
-            self._said = self.ctx.now()
-            why = str(error) or type(error).__name__
-            self.ctx.log.error("oidc: login with %s failed: %s", self.config.issuer, why)
+    def _log_failure(self, error: Exception) -> None:
+        if self.ctx.now() - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = self.ctx.now()
+            reason = str(error) or type(error).__name__
+            self.ctx.log.error("oidc: login with %s failed: %s", self.config.issuer, reason)
 
     def _redirect_uri(self, req: Request) -> str:
         return f"{req.scheme}://{req.host}{self.config.callback}"
 
     # Signed tokens: a payload, an expiry time and an HMAC
 
-    def _signed(self, purpose: str, said: Claims, seconds: float) -> str:
-        text = _base64(json.dumps([_now() + seconds, said], separators=(",", ":")).encode())
-        return f"{text}.{_mark(self._keys[0], purpose, text)}"
+    def _sign_token(self, purpose: str, claims: Claims, seconds: float) -> str:
+        text = _base64(json.dumps([_now() + seconds, claims], separators=(",", ":")).encode())
+        return f"{text}.{_hmac_of(self._keys[0], purpose, text)}"
 
-    def _read(self, purpose: str, token: str) -> Claims | None:
+    def _verify_token(self, purpose: str, token: str) -> Claims | None:
         """
         Return the payload of a token signed for `purpose`, or None if it is invalid or expired.
         """
-        text, _, mark = token.partition(".")
-        marks = [_mark(key, purpose, text).encode() for key in self._keys]
-        if not any(hmac.compare_digest(mark.encode(), each) for each in marks):
+        text, _, mac = token.partition(".")
+        macs = [_hmac_of(key, purpose, text).encode() for key in self._keys]
+        if not any(hmac.compare_digest(mac.encode(), each) for each in macs):
             return None
-        until, said = json.loads(_unbase64(text))
-        return said if _now() < until else None
+        until, claims = json.loads(_decode_base64(text))
+        return claims if _now() < until else None
 
 
-def _is_page(req: Request) -> bool:
+def _is_navigation(req: Request) -> bool:
     """Whether this is a browser navigation, the only request that can be redirected to log in."""
     mode = req.headers.get("sec-fetch-mode")
     if req.method not in ("GET", "HEAD") or req.wants_upgrade:
@@ -443,24 +472,24 @@ def _is_page(req: Request) -> bool:
     return mode == "navigate" if mode else "text/html" in (req.headers.get("accept") or "")
 
 
-def _query(req: Request) -> dict[str, str]:
+def _parse_query(req: Request) -> dict[str, str]:
     """Return the first value of each of the first `QUERY_FIELDS_MAX` query parameters."""
     found: dict[str, str] = {}
     for field in req.query.replace("+", " ").split("&", QUERY_FIELDS_MAX)[:QUERY_FIELDS_MAX]:
         name, _, value = (
-            percent_decoded(each).decode(errors="replace") for each in field.partition("=")
+            percent_decode(each).decode(errors="replace") for each in field.partition("=")
         )
         if value:
             found.setdefault(name, value)
     return found
 
 
-def _page(status: int, words: str, link: str, way: str = "Try again") -> Reply:
-    body = f'<!doctype html><p>{escape(words)}</p><p><a href="{escape(link)}">{way}</a></p>\n'
+def _error_page(status: int, message: str, link: str, label: str = "Try again") -> Reply:
+    body = f'<!doctype html><p>{escape(message)}</p><p><a href="{escape(link)}">{label}</a></p>\n'
     return reply(status, [("Content-Type", "text/html; charset=utf-8"), _NO_STORE], body)
 
 
-def _cookie(req: Request, name: str, value: str, seconds: float) -> tuple[str, str]:
+def _set_cookie_header(req: Request, name: str, value: str, seconds: float) -> tuple[str, str]:
     secure = "; Secure" if req.scheme == "https" else ""
     rest = f"; Path=/; Max-Age={seconds:.0f}; HttpOnly; SameSite=Lax{secure}"
     return "Set-Cookie", f"{name}={value}{rest}"
@@ -470,10 +499,10 @@ def _with_query(url: str, query: dict[str, str]) -> str:
     return f"{url}{'&' if '?' in url else '?'}{urlencode(query)}"
 
 
-def _payload(token: object) -> Claims:
+def _decode_id_token(token: object) -> Claims:
     """Decode an ID token (RFC 7519) without verifying its signature. May raise ValueError."""
     parts = str(token).split(".")
-    claims = _read_json(_unbase64(parts[1])) if len(parts) == 3 else None
+    claims = _read_json(_decode_base64(parts[1])) if len(parts) == 3 else None
     if not isinstance(claims, dict):
         raise ValueError("the provider returned no ID token")
     return claims
@@ -487,24 +516,24 @@ def _read_json(text: bytes) -> Any:
         raise ValueError("the provider returned JSON that is nested too deeply") from None
 
 
-def _is_as_safe(url: object, issuer: str) -> bool:
+def _is_secure_endpoint(url: object, issuer: str) -> bool:
     """Whether an endpoint URL is valid, and uses HTTPS if the issuer does."""
     if not isinstance(url, str) or not url.isascii() or not url.isprintable() or " " in url:
         return False
     return url.startswith("https://" if issuer.startswith("https://") else ("https://", "http://"))
 
 
-def _values(claim: object) -> list[Any]:
+def _as_list(claim: object) -> list[Any]:
     return claim if isinstance(claim, list) else [] if claim is None else [claim]
 
 
-def _fits(value: object, allowed: str) -> bool:
+def _claim_matches(value: object, allowed: str) -> bool:
     """Whether a claim value matches an allowed one. A leading `*` matches any prefix."""
     text = value if isinstance(value, str) else json.dumps(value)
     return text.endswith(allowed[1:]) if allowed[:1] == "*" else text == allowed
 
 
-def _mark(key: bytes, *of: str) -> str:
+def _hmac_of(key: bytes, *of: str) -> str:
     """Return an HMAC of the strings, for use as a signature or as a per-login secret."""
     return _base64(hmac.digest(key, "\0".join(of).encode(), "sha256"))
 
@@ -513,7 +542,7 @@ def _base64(data: bytes) -> str:
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def _unbase64(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 

@@ -21,7 +21,7 @@ from lb.plugin import Network, Networks, Plugin, Rate, Reply, Request, Response,
 KEY_BYTES_MAX: Final = 64  # A longer key is replaced with its digest.
 NETWORKS_MAX: Final = 4096  # Memoised /64 prefixes of IPv6 addresses.
 TOLERANCE: Final = 0.001  # A fraction of one request, to absorb floating-point error.
-DIVIDED_EVERY_S: Final = 1.0
+SHARE_INTERVAL_S: Final = 1.0
 BURST_MAX: Final = 1_000_000
 MAPPED: Final = b"\0" * 10 + b"\xff\xff"  # The prefix of an IPv4-mapped IPv6 address.
 _KEY: Final = re.compile(r"(client_ip|all)|(header|cookie):([!#$%&'*+.^_`|~0-9A-Za-z-]+)")
@@ -82,20 +82,20 @@ class RateLimit(Plugin["RateLimit.Config"]):
         quota = max(burst, int(config.rate * window))
         self._policy = f'"{config.policy}";q={quota};w={window}'
         self._burst = burst
-        self._tells = config.send_headers == "always"
-        if self._tells:
-            self.on_response = self._tell  # Without this hook, responses skip the plugin.
+        self._always_send = config.send_headers == "always"
+        if self._always_send:
+            self.on_response = self._add_headers  # Without this hook, responses skip the plugin.
         self._state = f"rate_limit/{self.ctx.config_path}"
         table = self.ctx.table(self.ctx.config_path)
         self._get, self._put, self._now = table.get, table.put, self.ctx.now
-        self._key_of = _reader_of(config.key)
+        self._key_of = _key_extractor(config.key)
         self._limited = self.ctx.count("limited")
         self._allowed = Networks(config.allow)
-        self._divide()
+        self._compute_share()
         if config.scope == "cluster":
-            self.ctx.every(DIVIDED_EVERY_S, self._divide)
+            self.ctx.every(SHARE_INTERVAL_S, self._compute_share)
 
-    def _divide(self) -> None:
+    def _compute_share(self) -> None:
         """Compute this instance's share of the rate and the burst."""
         parts = max(1, self.ctx.instances) if self.config.scope == "cluster" else 1
         self._interval = parts / self.config.rate
@@ -107,16 +107,16 @@ class RateLimit(Plugin["RateLimit.Config"]):
             return None
         key = self._key_of(req)
         now = self._now()
-        even = self._get(key)
-        even = (even if even > now else now) + self._interval
-        if even - now > self._ahead_max:
-            return self._refuse(key, even - now, now)
-        self._put(key, even)
-        if self._tells:
-            req.state[self._state] = even - now
+        tat = self._get(key)
+        tat = (tat if tat > now else now) + self._interval
+        if tat - now > self._ahead_max:
+            return self._reject(key, tat - now, now)
+        self._put(key, tat)
+        if self._always_send:
+            req.state[self._state] = tat - now
         return None
 
-    def _refuse(self, key: bytes, ahead: float, now: float) -> Reply:
+    def _reject(self, key: bytes, ahead: float, now: float) -> Reply:
         self._limited()
         if ahead > self._ahead_max + self._interval:
             # A slower limit stored this time before a reload, so clamp it to the current limit.
@@ -131,59 +131,59 @@ class RateLimit(Plugin["RateLimit.Config"]):
         }
         return reply(429, fields, outcome="rate_limited")
 
-    def _tell(self, req: Request, res: Response) -> None:
+    def _add_headers(self, req: Request, res: Response) -> None:
         """Add the RateLimit headers to the response to an allowed request."""
         ahead = req.state.get(self._state)
         if ahead is None:
             return
-        left = max(0, int((self._ahead_max - ahead) / self._interval))
-        wait = 0 if left else math.ceil(self._interval)
+        remaining = max(0, int((self._ahead_max - ahead) / self._interval))
+        wait = 0 if remaining else math.ceil(self._interval)
         res.headers.append("RateLimit-Policy", self._policy)
-        res.headers.append("RateLimit", f'"{self.config.policy}";r={left};t={wait}')
+        res.headers.append("RateLimit", f'"{self.config.policy}";r={remaining};t={wait}')
 
 
-def _reader_of(key: str) -> Callable[[Request], bytes]:
+def _key_extractor(key: str) -> Callable[[Request], bytes]:
     """Return a function that extracts a request's key. Header keys never collide with addresses."""
     kind, _, name = key.partition(":")
-    by_address = _address_reader()
+    by_address = _address_extractor()
     if kind == "all":
         return lambda req: b"all"
     if kind == "header":
-        return lambda req: _given(req.headers.get(name)) or by_address(req)
+        return lambda req: _value_key(req.headers.get(name)) or by_address(req)
     if kind == "cookie":
-        return lambda req: _given(req.cookie(name)) or by_address(req)
+        return lambda req: _value_key(req.cookie(name)) or by_address(req)
     return by_address
 
 
-def _given(value: str | None) -> bytes | None:
+def _value_key(value: str | None) -> bytes | None:
     if not value:
         return None
-    given = b"=" + value.encode("latin-1")
-    return given if len(given) <= KEY_BYTES_MAX else b"#" + blake2b(given, digest_size=32).digest()
+    key = b"=" + value.encode("latin-1")
+    return key if len(key) <= KEY_BYTES_MAX else b"#" + blake2b(key, digest_size=32).digest()
 
 
-def _address_reader() -> Callable[[Request], bytes]:
-    known: dict[str, bytes] = {}
+def _address_extractor() -> Callable[[Request], bytes]:
+    cache: dict[str, bytes] = {}
 
-    def learn(address: str) -> bytes:
-        if len(known) >= NETWORKS_MAX:
-            known.clear()
-        known[address] = network = _network(address)
+    def cache_prefix(address: str) -> bytes:
+        if len(cache) >= NETWORKS_MAX:
+            cache.clear()
+        cache[address] = network = _ipv6_prefix_key(address)
         return network
 
     def by_address(req: Request) -> bytes:
         address = req.client
         if ":" not in address:
             return address.encode()
-        return known.get(address) or learn(address)
+        return cache.get(address) or cache_prefix(address)
 
     return by_address
 
 
-def _network(address: str) -> bytes:
+def _ipv6_prefix_key(address: str) -> bytes:
     """Return the key of an IPv6 address's /64, because one client usually controls all of it."""
     try:
-        octets = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
+        packed = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
     except OSError:
         return address.encode()  # A Unix socket client.
-    return socket.inet_ntoa(octets[12:]).encode() if octets[:12] == MAPPED else b":" + octets[:8]
+    return socket.inet_ntoa(packed[12:]).encode() if packed[:12] == MAPPED else b":" + packed[:8]

@@ -9,9 +9,9 @@ from typing import Final
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 
 STATUSES: Final = (301, 302, 303, 307, 308)
-_NAMED: Final = re.compile(r"\{([A-Za-z_]*)\}")
-_KNOWN: Final = ("scheme", "host", "path", "query")
-_FILLED: Final = re.compile(r"\{(scheme|host|path|query)\}|\\([0-9])")
+_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_]*)\}")
+_VARIABLES: Final = ("scheme", "host", "path", "query")
+_SUBSTITUTION: Final = re.compile(r"\{(scheme|host|path|query)\}|\\([0-9])")
 _ABSOLUTE: Final = re.compile(
     r"(?:https?|\{scheme\})://"
     r"(?=[A-Za-z0-9\[{])(?:[A-Za-z0-9_.:\[\]-]|\{host\})+"
@@ -19,7 +19,7 @@ _ABSOLUTE: Final = re.compile(
 )
 """Matches a URL whose host is a literal or `{host}`, so no other request data can change it."""
 _RELATIVE: Final = re.compile(r"/(?!/|\\(?![0-9]))")
-_OUTSIDE: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
+_UNSAFE_CHAR: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
 
 
 class Redirect(Plugin["Redirect.Config"]):
@@ -57,7 +57,7 @@ class Redirect(Plugin["Redirect.Config"]):
         config = self.config
         self._pattern = re.compile(config.match or "")
         self._to = "https://{host}{path}?{query}" if config.to is None else config.to
-        self._names_host = "{host}" in self._to
+        self._uses_host = "{host}" in self._to
         self._is_path = self._to.startswith("/")
 
     def on_request(self, req: Request) -> Reply | None:
@@ -67,28 +67,33 @@ class Redirect(Plugin["Redirect.Config"]):
         found = self._pattern.search(req.path_with_params) or self._pattern.search(req.path)
         if found is None or not req.target.startswith("/"):
             return None  # `OPTIONS *` has no URL to redirect.
-        host = _name(req.host)
-        if self._names_host and not host:
+        host = _strip_port(req.host)
+        if self._uses_host and not host:
             return reply(400, body="400 Bad Request: the Host header is missing\n")
-        where = self._filled(req, host, found)
-        return reply(self.config.status, {"Location": _OUTSIDE.sub(_quoted, where)})
+        location = self._expand_target(req, host, found)
+        return reply(self.config.status, {"Location": _UNSAFE_CHAR.sub(_percent_encode, location)})
 
-    def _filled(self, req: Request, host: str, found: re.Match[str]) -> str:
+    def _expand_target(self, req: Request, host: str, found: re.Match[str]) -> str:
         path, _, query = req.target.partition("?")
-        values = {"scheme": req.scheme, "host": host, "path": _local(path), "query": query}
+        values = {
+            "scheme": req.scheme,
+            "host": host,
+            "path": _collapse_leading_slashes(path),
+            "query": query,
+        }
 
-        def fill(place: re.Match[str]) -> str:
-            return values[place[1]] if place[1] else found[int(place[2])] or ""
+        def fill(placeholder: re.Match[str]) -> str:
+            return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])] or ""
 
-        text = _FILLED.sub(fill, self._to).removesuffix("?")
-        return _local(text) if self._is_path else text
+        text = _SUBSTITUTION.sub(fill, self._to).removesuffix("?")
+        return _collapse_leading_slashes(text) if self._is_path else text
 
 
 def _check_target(to: str, groups: int) -> None:
     """Raise ValueError if `to` is invalid or an open redirect. `groups` is -1 without `match`."""
-    for name in _NAMED.findall(to):
-        if name not in _KNOWN:
-            known = ", ".join(f"{{{each}}}" for each in _KNOWN)
+    for name in _PLACEHOLDER.findall(to):
+        if name not in _VARIABLES:
+            known = ", ".join(f"{{{each}}}" for each in _VARIABLES)
             raise ValueError(f"{{{name}}} is not a valid placeholder; use one of {known}")
     if not _RELATIVE.match(to) and not _ABSOLUTE.match(to):
         raise ValueError(
@@ -103,7 +108,7 @@ def _check_target(to: str, groups: int) -> None:
             raise ValueError(f"\\{number} does not exist, because `match` has {groups} groups")
 
 
-def _local(path: str) -> str:
+def _collapse_leading_slashes(path: str) -> str:
     r"""
     Collapse leading slashes and backslashes into one slash, to prevent an open redirect.
 
@@ -112,10 +117,10 @@ def _local(path: str) -> str:
     return re.sub(r"^[/\\]+", "/", path)
 
 
-def _name(host: str) -> str:
+def _strip_port(host: str) -> str:
     """Remove the port from a host, because it applies only to the original listener."""
     return host if host.endswith("]") else host.rpartition(":")[0] or host
 
 
-def _quoted(char: re.Match[str]) -> str:
-    return "".join(f"%{octet:02X}" for octet in char[0].encode("latin-1", "replace"))
+def _percent_encode(char: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in char[0].encode("latin-1", "replace"))

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from lb.plugin import HeaderName, Network, Networks, Plugin, Request, Response, option, reply
 
-_SANE: Final = re.compile(r"[A-Za-z0-9._:+/=-]{8,128}")
+_VALID_ID: Final = re.compile(r"[A-Za-z0-9._:+/=-]{8,128}")
 
 
 class RequestId(Plugin["RequestId.Config"]):
@@ -46,18 +46,18 @@ class RequestId(Plugin["RequestId.Config"]):
     def start(self) -> None:
         """Install the request hook only if the settings need it."""
         config = self.config
-        self._believed = Networks(config.accept_from or ["0.0.0.0/0", "::/0", "unix"])
+        self._trusted = Networks(config.accept_from or ["0.0.0.0/0", "::/0", "unix"])
         self._echo = config.echo
         if config.accept or config.format != "plain":
-            self.on_request = self._name
+            self.on_request = self._assign_id
 
-    def _name(self, req: Request) -> None:
+    def _assign_id(self, req: Request) -> None:
         claimed = req.client_request_id if self.config.accept else None
-        if claimed is not None and _SANE.fullmatch(claimed) and req.client in self._believed:
+        if claimed is not None and _VALID_ID.fullmatch(claimed) and req.client in self._trusted:
             req.request_id = claimed
         elif self.config.format != "plain":
-            made = UUID(int=self.ctx.rng.getrandbits(128), version=4)
-            req.request_id = str(made) if self.config.format == "uuid" else made.hex
+            uuid = UUID(int=self.ctx.rng.getrandbits(128), version=4)
+            req.request_id = str(uuid) if self.config.format == "uuid" else uuid.hex
 
     def on_response(self, req: Request, res: Response) -> None:
         """Return the request ID to the client."""

@@ -76,7 +76,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
             return None  # OPTIONS *
-        new = self._of((req.path_with_params, req.path), req.query)
+        new = self._rewrite_target((req.path_with_params, req.path), req.query)
         if new is not None:
             try:
                 req.rewrite(_SLASHES.sub("/", new))
@@ -84,7 +84,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 return reply(400, body="400 Bad Request: the rewritten path is invalid\n")
         return None
 
-    def _of(self, paths: tuple[str, str], query: str) -> str | None:
+    def _rewrite_target(self, paths: tuple[str, str], query: str) -> str | None:
         """
         Return the rewritten target, or None if no rule applies.
 

@@ -34,8 +34,8 @@ from lb.plugin import (
 )
 
 TOKEN_BYTES: Final = 18
-MARK: Final = ".lb-"  # Separates the session ID from the affinity token.
-TOKENS_KEPT_MAX: Final = 65_536  # There is one token per endpoint and secret.
+SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.
+TOKEN_CACHE_SIZE: Final = 65_536  # There is one token per endpoint and secret.
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -87,23 +87,25 @@ class Sticky(Plugin["Sticky.Config"]):
         self._keys = [each.encode() for each in config.secret]
         self._tokens: dict[tuple[int, str, str], str] = {}
         # Dictionary hashes are salted per process, so lookup times reveal nothing about a token.
-        self._known: dict[tuple[str, str], tuple[bool, str]] = {}
-        self._learned_of: dict[str, tuple[str, ...]] = {}
+        self._by_token: dict[tuple[str, str], tuple[bool, str]] = {}
+        self._indexed: dict[str, tuple[str, ...]] = {}
         age = f"; Max-Age={ceil(config.max_age)}" if config.max_age else ""
         rest = f"; Path={config.path}{age}; HttpOnly; SameSite={config.same_site}"
-        self._rest = {"http": rest, "https": f"{rest}; Secure"}
+        self._attributes = {"http": rest, "https": f"{rest}; Secure"}
         if config.same_site == "None":
-            self._rest["http"] = f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
+            self._attributes["http"] = (
+                f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
+            )
         self._state = f"sticky/{config.cookie}"
         self._header = config.header
         self.session_headers = (config.header,)
 
     def on_request(self, req: Request) -> None:
         """Prefer the endpoint that the session header or the cookie identifies."""
-        token = self._token_of_session(req) or req.cookie(self.config.cookie)
+        token = self._pop_session_token(req) or req.cookie(self.config.cookie)
         if token is None or not token.isascii():
             return
-        found = self._known.get((req.upstream, token)) or self._learned(req, token)
+        found = self._by_token.get((req.upstream, token)) or self._index_and_lookup(req, token)
         if found is not None:
             current, key = found
             req.prefer(key)
@@ -116,23 +118,23 @@ class Sticky(Plugin["Sticky.Config"]):
             return
         session = res.headers.get(self._header)
         if session:
-            token = self._token(0, req.upstream, res.endpoint)
-            res.headers.set(self._header, f"{session}{MARK}{token}")
+            token = self._make_token(0, req.upstream, res.endpoint)
+            res.headers.set(self._header, f"{session}{SEPARATOR}{token}")
         if req.state.get(self._state) != res.endpoint:
-            token = self._token(0, req.upstream, res.endpoint)
-            value = f"{self.config.cookie}={token}{self._rest[req.scheme]}"
+            token = self._make_token(0, req.upstream, res.endpoint)
+            value = f"{self.config.cookie}={token}{self._attributes[req.scheme]}"
             res.headers.append("Set-Cookie", value)
-            _keep_private(res.headers)
+            _mark_private(res.headers)
 
-    def _token_of_session(self, req: Request) -> str | None:
+    def _pop_session_token(self, req: Request) -> str | None:
         """Remove the affinity token from the session header and return it, or return None."""
-        name, mark, token = (req.headers.get(self._header) or "").rpartition(MARK)
-        if not mark:
+        name, separator, token = (req.headers.get(self._header) or "").rpartition(SEPARATOR)
+        if not separator:
             return None
         req.headers.set(self._header, name)
         return token
 
-    def _learned(self, req: Request, token: str) -> tuple[bool, str] | None:
+    def _index_and_lookup(self, req: Request, token: str) -> tuple[bool, str] | None:
         """
         Look up an unknown token, after recomputing all tokens if the endpoints have changed.
 
@@ -140,48 +142,52 @@ class Sticky(Plugin["Sticky.Config"]):
         the token is still unknown.
         """
         endpoints = req.endpoints
-        if endpoints == self._learned_of.get(req.upstream):
+        if endpoints == self._indexed.get(req.upstream):
             return None  # Forged cookies must be cheap to reject.
         names = {each: each for each in endpoints}
         for each in endpoints:
             # Earlier versions signed the backend's key and sent such clients to its first endpoint.
             names.setdefault(each.rpartition(" ")[0] or each, each)
-        if len(self._known) + len(names) * len(self._keys) > TOKENS_KEPT_MAX:
-            self._known.clear()
-            self._learned_of.clear()
-        self._learned_of[req.upstream] = endpoints
-        for name, endpoint in islice(names.items(), TOKENS_KEPT_MAX >> 1):
-            for number in range(len(self._keys)):
-                found = number == 0 and name == endpoint, endpoint
-                self._known[req.upstream, self._token(number, req.upstream, name)] = found
-        return self._known.get((req.upstream, token))
+        if len(self._by_token) + len(names) * len(self._keys) > TOKEN_CACHE_SIZE:
+            self._by_token.clear()
+            self._indexed.clear()
+        self._indexed[req.upstream] = endpoints
+        for name, endpoint in islice(names.items(), TOKEN_CACHE_SIZE >> 1):
+            for key_index in range(len(self._keys)):
+                found = key_index == 0 and name == endpoint, endpoint
+                self._by_token[req.upstream, self._make_token(key_index, req.upstream, name)] = (
+                    found
+                )
+        return self._by_token.get((req.upstream, token))
 
-    def _token(self, number: int, upstream: str, key: str) -> str:
-        known = self._tokens.get((number, upstream, key))
+    def _make_token(self, key_index: int, upstream: str, key: str) -> str:
+        known = self._tokens.get((key_index, upstream, key))
         if known is None:
-            if len(self._tokens) >= TOKENS_KEPT_MAX:
+            if len(self._tokens) >= TOKEN_CACHE_SIZE:
                 self._tokens.clear()
-            said = f"{upstream}\0{key}".encode()
-            digest = hmac.new(self._keys[number], said, sha256).digest()[:TOKEN_BYTES]
-            known = self._tokens[number, upstream, key] = urlsafe_b64encode(digest).decode()
+            message = f"{upstream}\0{key}".encode()
+            digest = hmac.new(self._keys[key_index], message, sha256).digest()[:TOKEN_BYTES]
+            known = self._tokens[key_index, upstream, key] = urlsafe_b64encode(digest).decode()
         return known
 
 
-def _keep_private(headers: Headers) -> None:
+def _mark_private(headers: Headers) -> None:
     """Prevent shared caches from storing a response, which would give its cookie to all clients."""
     values = headers.all("cache-control")
-    said = [each.strip() for value in values for each in value.split(",") if each.strip()]
-    words = [each.partition("=")[0].strip().lower() for each in said]
-    if "no-store" not in words and ("private" not in said or "public" in words):
+    directives = [each.strip() for value in values for each in value.split(",") if each.strip()]
+    words = [each.partition("=")[0].strip().lower() for each in directives]
+    if "no-store" not in words and ("private" not in directives or "public" in words):
         shared = ("public", "private", "s-maxage")
-        kept = [each for each, word in zip(said, words, strict=True) if word not in shared]
-        headers.set("Cache-Control", ", ".join(["private", *kept]))
-    for name in _FOR_SHARED_CACHES:
+        retained = [
+            each for each, word in zip(directives, words, strict=True) if word not in shared
+        ]
+        headers.set("Cache-Control", ", ".join(["private", *retained]))
+    for name in _CDN_CACHE_HEADERS:
         headers.remove(name)
 
 
 # Some shared caches give these precedence over Cache-Control (RFC 9213).
-_FOR_SHARED_CACHES: Final = (
+_CDN_CACHE_HEADERS: Final = (
     "cdn-cache-control",
     "cloudflare-cdn-cache-control",
     "surrogate-control",

@@ -20,9 +20,9 @@ from lb.plugin.external import Web, check_url
 
 SPANS_MAX: Final = 4096  # Spans queued for export. Further spans are dropped and counted.
 BATCH_MAX: Final = 512
-EVERY_S: Final = 1.0
+EXPORT_INTERVAL_S: Final = 1.0
 TIMEOUT_S: Final = 10.0
-SAID_EVERY_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 SERVER, CLIENT, ERROR = 2, 3, 2  # OTLP's values for two span kinds and the error status.
 
 # Version, trace ID, parent ID and flags. Later versions may append fields (W3C Trace Context 4.3).
@@ -33,7 +33,7 @@ SAMPLED: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class TraceContext:
     """A request's trace context. `parent` is "" for a root span."""
 
     trace: str
@@ -71,52 +71,54 @@ class Trace(Plugin["Trace.Config"]):
         """Create the span queue and the counters. The connection is opened on first use."""
         self._state = f"trace/{self.ctx.config_path}"
         self._spans: deque[dict[str, Any]] = deque()
-        self._web = Web(1, TIMEOUT_S)
+        self._http = Web(1, TIMEOUT_S)
         self._sending = False
-        self._said = -SAID_EVERY_S
+        self._logged_at = -LOG_INTERVAL_S
         self._sent, self._dropped = self.ctx.count("sent"), self.ctx.count("dropped")
         if self.config.endpoint:
-            self.on_finish = self._record
-            self.ctx.every(EVERY_S, self._flush)
+            self.on_finish = self._record_spans
+            self.ctx.every(EXPORT_INTERVAL_S, self._flush)
 
     def stop(self) -> None:
         """Close the connection to the collector."""
-        self._web.close()
+        self._http.close()
 
     def on_request(self, req: Request) -> None:
         """Insert the proxy's span between the client's and the backend's, if spans are exported."""
         if not self.config.endpoint:
-            self._pass_on(req)
+            self._propagate(req)
             return
-        context = self._context_of(req)
-        span = self._new_span()
+        context = self._continue_or_start_trace(req)
+        span = self._new_span_id()
         req.headers.set("traceparent", f"00-{context.trace}-{span}-{context.sampled:02x}")
         if context.sampled:
             req.state[self._state] = context, span
 
-    def _pass_on(self, req: Request) -> None:
+    def _propagate(self, req: Request) -> None:
         """
         Only forward a valid context. Starting an unsampled trace would disable backend tracing.
         """
-        if self._given(req) is None:
+        if self._parse_traceparent(req) is None:
             req.headers.remove("traceparent")
             req.headers.remove("tracestate")
 
-    def _given(self, req: Request) -> Context | None:
+    def _parse_traceparent(self, req: Request) -> TraceContext | None:
         given = req.headers.all("traceparent") if self.config.accept else []
         match = _PARENT.fullmatch(given[0]) if len(given) == 1 else None
         if match is None or (match[1] == "00" and match[5]):
             return None
-        return Context(match[2], match[3], bool(int(match[4], 16) & SAMPLED))
+        return TraceContext(match[2], match[3], bool(int(match[4], 16) & SAMPLED))
 
-    def _context_of(self, req: Request) -> Context:
-        if (given := self._given(req)) is not None:
+    def _continue_or_start_trace(self, req: Request) -> TraceContext:
+        if (given := self._parse_traceparent(req)) is not None:
             return given
         req.headers.remove("tracestate")  # It belongs to a trace that is not continued.
         rng = self.ctx.rng
-        return Context(f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample)
+        return TraceContext(
+            f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample
+        )
 
-    def _record(self, req: Request, result: Result) -> None:
+    def _record_spans(self, req: Request, result: Result) -> None:
         """Queue one span for the request and one for each attempt."""
         if (found := req.state.get(self._state)) is None:
             return
@@ -124,15 +126,15 @@ class Trace(Plugin["Trace.Config"]):
             self._dropped(1 + len(result.tries))
             return
         context, span = found
-        began = datetime.now(UTC).timestamp() - result.seconds
-        ours = Context(context.trace, span, sampled=True)
+        start = datetime.now(UTC).timestamp() - result.seconds
+        parent = TraceContext(context.trace, span, sampled=True)
         self._spans.append(
-            span_of(
+            encode_span(
                 context,
                 span,
                 SERVER,
                 f"{req.method} {req.route or result.upstream}".strip(),
-                (began, result.seconds),
+                (start, result.seconds),
                 result.outcome if result.status >= 500 or result.outcome != "ok" else "",
                 {
                     "http.request.method": req.method,
@@ -150,18 +152,18 @@ class Trace(Plugin["Trace.Config"]):
                 },
             )
         )
-        for again, each in enumerate(result.tries):
+        for resend_count, each in enumerate(result.tries):
             self._spans.append(
-                span_of(
-                    ours,
-                    self._new_span(),
+                encode_span(
+                    parent,
+                    self._new_span_id(),
                     CLIENT,
                     f"try {each.backend}",
-                    (began + each.began, each.seconds),
+                    (start + each.began, each.seconds),
                     "" if each.outcome == "ok" else each.outcome,
                     {
                         "http.request.method": req.method,
-                        "http.request.resend_count": again,
+                        "http.request.resend_count": resend_count,
                         "accord.upstream": result.upstream,
                         "accord.backend": each.backend,
                         "accord.outcome": each.outcome,
@@ -169,80 +171,82 @@ class Trace(Plugin["Trace.Config"]):
                 )
             )
 
-    def _new_span(self) -> str:
+    def _new_span_id(self) -> str:
         return f"{self.ctx.rng.getrandbits(64) or 1:016x}"
 
     def _flush(self) -> None:
         if self._spans and not self._sending:
             self._sending = True
-            self.ctx.spawn(self._send())
+            self.ctx.spawn(self._export_spans())
 
-    async def _send(self) -> None:
+    async def _export_spans(self) -> None:
         """Export the queued spans in batches. A batch that fails is dropped."""
         try:
-            session = await self._web.session()
+            session = await self._http.session()
             while self._spans:
                 count = min(BATCH_MAX, len(self._spans))
                 batch = [self._spans.popleft() for _ in range(count)]
                 try:
                     async with session.post(
                         self.config.endpoint,
-                        data=json.dumps(self._request(batch)).encode(),
+                        data=json.dumps(self._build_export_request(batch)).encode(),
                         headers={"Content-Type": "application/json"},
-                    ) as answer:
-                        answer.raise_for_status()
-                except self._web.errors as error:
+                    ) as response:
+                        response.raise_for_status()
+                except self._http.errors as error:
                     self._dropped(count)
-                    self._say(error)
+                    self._log_failure(error)
                     return
                 self._sent(count)
         finally:
             self._sending = False
 
-    def _request(self, spans: list[dict[str, Any]]) -> dict[str, Any]:
-        us = {"service.name": self.config.service, "service.instance.id": self.ctx.node}
+    def _build_export_request(self, spans: list[dict[str, Any]]) -> dict[str, Any]:
+        resource = {"service.name": self.config.service, "service.instance.id": self.ctx.node}
         scope = {"scope": {"name": "accord"}, "spans": spans}
         return {
-            "resourceSpans": [{"resource": {"attributes": attributes(us)}, "scopeSpans": [scope]}]
+            "resourceSpans": [
+                {"resource": {"attributes": encode_attributes(resource)}, "scopeSpans": [scope]}
+            ]
         }
 
-    def _say(self, error: Exception) -> None:
+    def _log_failure(self, error: Exception) -> None:
         now = self.ctx.now()
-        if now - self._said >= SAID_EVERY_S:
-            self._said = now
-            why = str(error) or type(error).__name__
+        if now - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = now
+            reason = str(error) or type(error).__name__
             self.ctx.log.warning(
                 "trace: cannot export spans to %s, so they are dropped: %s",
                 self.config.endpoint,
-                why,
+                reason,
             )
 
 
-def span_of(
-    context: Context,
+def encode_span(
+    context: TraceContext,
     span: str,
     kind: int,
     name: str,
     time: tuple[float, float],
     error: str,
-    about: Mapping[str, str | int],
+    attrs: Mapping[str, str | int],
 ) -> dict[str, Any]:
     """Encode a span as OTLP JSON. `time` is its Unix start time and its duration, in seconds."""
-    began, seconds = time
+    start, seconds = time
     return {
         "traceId": context.trace,
         "spanId": span,
         **({"parentSpanId": context.parent} if context.parent else {}),
         "name": name,
         "kind": kind,
-        "startTimeUnixNano": str(int(began * 1e9)),
-        "endTimeUnixNano": str(int((began + seconds) * 1e9)),
-        "attributes": attributes(about),
+        "startTimeUnixNano": str(int(start * 1e9)),
+        "endTimeUnixNano": str(int((start + seconds) * 1e9)),
+        "attributes": encode_attributes(attrs),
         **({"status": {"code": ERROR, "message": error}} if error else {}),
     }
 
 
-def attributes(values: Mapping[str, str | int]) -> list[dict[str, Any]]:
+def encode_attributes(values: Mapping[str, str | int]) -> list[dict[str, Any]]:
     """Encode attributes as OTLP JSON, omitting empty strings."""
     return [
         {

@@ -15,41 +15,41 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from e2e.harness import UnixConnection
-from lb.admin.controller_api import InstanceFacts, WorkerStanding
+from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.member_views import config_hash
 from lb.admin.middleware import wall_time
 from lb.admin.server import AdminServer, ProbeServer
 from lb.balance.outlier import Ejected, Ejection
-from lb.cluster.operations import GroupOperations
-from lb.cluster.proposals import RefusedError, Store
-from lb.cluster.state_machine import Applied
-from lb.cluster.status import GroupStanding, MemberStanding
+from lb.cluster.operations import ClusterOperations
+from lb.cluster.proposals import RefusedError, RegistryStore
+from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.config.diff import diff
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.errors import AccordError, OperatorError
-from lb.health.overrides import Forced, Overrides
-from lb.health.prober import Check
-from lb.ipc.config_snapshot import Composer, Edition, Sources
-from lb.ipc.endpoints import NONE_BARRED, Barred, Resolved
+from lb.health.overrides import BackendOverrides, Forced
+from lb.health.prober import CheckStatus
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
+from lb.ipc.endpoints import NONE_DENIED, DeniedEndpoints, Resolved
 from lb.model import Health
 from lb.registry import (
+    Actor,
     ApplyFile,
     BackendEntry,
-    By,
     Command,
+    DeclaredBackends,
     EndRollout,
-    Membership,
-    OfferRollout,
+    FileBackend,
+    ProposeRollout,
     Registry,
     Reply,
     Rollout,
-    Said,
     VoteOnRollout,
     apply,
-    to_plain,
+    to_dict,
 )
-from lb.telemetry.metrics import Meters, Reading, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
 
 PATIENCE = 60.0
 APP = "/v1/upstreams/app"  # The upstream defined in `CONFIG`.
@@ -93,7 +93,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.registry = Registry(id="0" * 32)
         self.proposed: list[Command] = []
-        self.on_applied: list[Callable[[Sequence[Applied]], object]] = []
+        self.on_applied: list[Callable[[Sequence[AppliedEntry]], object]] = []
         self._on_change: list[Callable[[Registry], None]] = []
 
     async def propose(self, command: Command) -> Reply:
@@ -101,10 +101,10 @@ class MemoryStore:
         before = self.registry
         self.registry, reply = apply(before, command)
         if self.registry.revision != before.revision:
-            self.tell(Applied(0, 1, self.registry, True, command, reply))
+            self.notify_applied(AppliedEntry(0, 1, self.registry, True, command, reply))
         return reply
 
-    def tell(self, applied: Applied) -> None:
+    def notify_applied(self, applied: AppliedEntry) -> None:
         """Treat an entry as applied."""
         self.registry = applied.registry
         for on_applied in self.on_applied:
@@ -116,36 +116,36 @@ class MemoryStore:
         self._on_change.append(on_change)
 
 
-class Group(GroupOperations):
+class Group(ClusterOperations):
     """A scripted cluster. `said` holds the other members' responses, by method and name."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._kept = store
         self.leader = "a"
         self.quorum = True
-        self.members = [MemberStanding("a", "127.0.0.1:9901", "voter", 1, 7, 0, 0, live=True)]
+        self.members = [MemberStatus("a", "127.0.0.1:9901", "voter", 1, 7, 0, 0, live=True)]
         self.said: dict[str, dict[str, Any]] = {}
         self.called: list[tuple[Any, ...]] = []
         self.error: AccordError | None = None
         self.hangs = False
         self.more: dict[str, Any] = {}
 
-    def joined(self, name: str, *, voter: bool = True, live: bool = True) -> None:
+    def add_fake_member(self, name: str, *, voter: bool = True, live: bool = True) -> None:
         """Add a member."""
         role: Literal["voter", "learner"] = "voter" if voter else "learner"
         id_ = len(self.members) + 1
         self.members.append(
-            MemberStanding(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live)
+            MemberStatus(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live)
         )
 
     @property
     def term(self) -> int:
         return 3
 
-    def standing(self) -> GroupStanding:
+    def status(self) -> ClusterStatus:
         # In a thread, the members could change while they are being read.
         asyncio.get_running_loop()
-        return GroupStanding(
+        return ClusterStatus(
             id=self._kept.registry.id,
             role="leader" if self.leader == "a" else "follower",
             leader=self.leader,
@@ -159,32 +159,32 @@ class Group(GroupOperations):
             **self.more,
         )
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         await self._note("confirm")
 
-    async def add_member(self, name: str, address: str, by: By) -> dict[str, Any]:
+    async def add_member(self, name: str, address: str, by: Actor) -> dict[str, Any]:
         return await self._note("add", name, address, by.member)
 
-    async def remove_member(self, name: str, by: By, *, force: bool) -> dict[str, Any]:
+    async def remove_member(self, name: str, by: Actor, *, force: bool) -> dict[str, Any]:
         return await self._note("remove", name, force)
 
-    async def transfer(self, to: str | None, by: By) -> dict[str, Any]:
+    async def transfer(self, to: str | None, by: Actor) -> dict[str, Any]:
         await self._note("transfer", to)
         return {"leader": to or "b"}
 
-    async def found(self, by: By) -> dict[str, Any]:
+    async def bootstrap(self, by: Actor) -> dict[str, Any]:
         return await self._note("found")
 
-    async def renumber(self, by: By) -> dict[str, Any]:
+    async def bump_revision(self, by: Actor) -> dict[str, Any]:
         return await self._note("renumber")
 
-    async def recover(self, lost: tuple[str, ...], by: By) -> dict[str, Any]:
+    async def recover(self, lost: tuple[str, ...], by: Actor) -> dict[str, Any]:
         return await self._note("recover", lost)
 
-    async def move(self, to: str, by: By, password: str = "") -> dict[str, Any]:
+    async def migrate(self, to: str, by: Actor, password: str = "") -> dict[str, Any]:
         return {"to": to, **await self._note("move", to)}
 
-    async def renew(self, upstream: str, key: str, by: By) -> dict[str, Any]:
+    async def renew(self, upstream: str, key: str, by: Actor) -> dict[str, Any]:
         await self._note("renew", upstream, key)
         return {"ttl": 15.0, "suspect": False}
 
@@ -195,14 +195,14 @@ class Group(GroupOperations):
             raise RefusedError("lock-lost", f"fencing token {token} is not valid for lock {name}")
         return {}
 
-    async def ask_all(
+    async def call_all_members(
         self, method: str, params: dict[str, Any], seconds: float
     ) -> Mapping[str, dict[str, Any]]:
         self.called.append((method, params))
         return self.said.get(method, {})
 
     def backup(self) -> dict[str, Any]:
-        return to_plain(self._kept.registry)
+        return to_dict(self._kept.registry)
 
     async def _note(self, *what: Any) -> dict[str, Any]:
         self.called.append(what)
@@ -220,13 +220,13 @@ class Rollouts:
         self._store = store
         self.no = ""
 
-    async def offer(self, command: OfferRollout) -> Rollout:
+    async def offer(self, command: ProposeRollout) -> Rollout:
         id_ = await self._do(replace(command, voters=("a", "b")))
-        says = Membership({})
+        says = DeclaredBackends({})
         for name in "ab":
             vote = VoteOnRollout(
                 rollout=id_,
-                by=By(member=name),
+                by=Actor(member=name),
                 at=1.0,
                 no=self.no if name == "b" else "",
                 digest=says.digest(),
@@ -235,12 +235,12 @@ class Rollouts:
             await self._do(vote)
         return self._rollout(id_)
 
-    async def end(self, id_: int, how: str, by: By, key: str) -> Rollout:
+    async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
         await self._do(EndRollout(rollout=id_, how=how, by=by, at=1.0, idempotency_key=key))
         return self._rollout(id_)
 
-    async def members(self, seconds: float = 0.0) -> dict[str, dict[str, Any]]:
-        active = self._store.registry.in_force
+    async def member_states(self, seconds: float = 0.0) -> dict[str, dict[str, Any]]:
+        active = self._store.registry.active_rollout
         return {name: {"rollout": active.id if active else 0, "problem": ""} for name in "ab"}
 
     async def _do(self, command: Command) -> int:
@@ -264,19 +264,19 @@ class FakeInstance:
         self.path.write_text(CONFIG)
         self.config: Config = load(str(self.path), {}).config
         self.memory_store = MemoryStore()
-        self.store: Store = self.memory_store
-        self.group = Group(self.memory_store)
+        self.store: RegistryStore = self.memory_store
+        self.cluster = Group(self.memory_store)
         self.rollouts = Rollouts(self.memory_store)
-        self.verdicts: dict[str, dict[str, Check]] = {}
+        self.statuses: dict[str, dict[str, CheckStatus]] = {}
         self.memory = create_memory()
-        self.meters = Meters(self.memory)
-        self._readings: list[Reading] = []
+        self.meters = MetricsWriter(self.memory)
+        self._readings: list[MetricsSnapshot] = []
         self.why_unready = ""
         self.name = "a"
         self.asked = 0
         self.routes_by_newest = True
         self.stopped_with: list[float | None] = []
-        self.overrides = Overrides(lambda: None)
+        self.overrides = BackendOverrides(lambda: None)
         self.ejections: dict[str, dict[str, Ejection]] = {}
         self.told: list[dict[str, Any]] = []
         self.cuts: list[tuple[str, str]] = []
@@ -290,19 +290,19 @@ class FakeInstance:
         self.purged_here: list[tuple[str, ...]] = []
 
     @property
-    def edition(self) -> Edition:
-        verdicts = {
-            upstream: {address: check.verdict for address, check in checks.items()}
-            for upstream, checks in self.verdicts.items()
+    def snapshot(self) -> ConfigSnapshot:
+        statuses = {
+            upstream: {address: check.health for address, check in checks.items()}
+            for upstream, checks in self.statuses.items()
         }
-        sources = Sources(self.config, self.store.registry, verdicts)
+        sources = SnapshotInputs(self.config, self.store.registry, statuses)
         number = self.store.registry.revision + 1
-        return Composer("a", "lb-00000000").compose(sources, number)
+        return SnapshotBuilder("a", "lb-00000000").build(sources, number)
 
-    def edition_at(self, at: float) -> Edition:
-        return self.edition
+    def snapshot_at(self, at: float) -> ConfigSnapshot:
+        return self.snapshot
 
-    async def ask_workers(self, question: str, **fields: Any) -> list[dict[str, Any]]:
+    async def query_workers(self, question: str, **fields: Any) -> list[dict[str, Any]]:
         if question == "purge":
             self.purged_here += fields["scopes"]
             return [{}]
@@ -310,10 +310,10 @@ class FakeInstance:
             return [dict(each) for each in self.clients]
         return [dict(each) for each in self.remembered if fields["id"] in ("", each["id"])]
 
-    def standing(self) -> InstanceFacts:
+    def status(self) -> InstanceStatus:
         if self.broken:
             raise ZeroDivisionError("an internal secret")
-        return InstanceFacts(
+        return InstanceStatus(
             name="a",
             pid=self.pid,
             started=wall_time() - 5,
@@ -324,7 +324,7 @@ class FakeInstance:
             error=self.error,
             reloaded=wall_time(),
             reloads={"ok": 1, "failed": 0},
-            workers=[WorkerStanding(slot=0, pid=2, up=True, edition=1)],
+            workers=[WorkerStatus(slot=0, pid=2, up=True, snapshot=1)],
             config_hash=config_hash(self.config),
             own_file_differs=self.own_file_differs,
         )
@@ -333,8 +333,8 @@ class FakeInstance:
         told = [each for each in self.told if kind in ("", each["kind"])]
         return [each for each in told if each["at"] >= since][-rows:]
 
-    def check(self, upstream: str, endpoint: str) -> Check | None:
-        return self.verdicts.get(upstream, {}).get(endpoint)
+    def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:
+        return self.statuses.get(upstream, {}).get(endpoint)
 
     def ejected(self) -> Ejected:
         return self.ejections
@@ -345,20 +345,20 @@ class FakeInstance:
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
         self.overrides.force(upstream, key, to, why)
 
-    def cut(self, upstream: str, key: str) -> None:
+    def abort_requests(self, upstream: str, key: str) -> None:
         self.cuts.append((upstream, key))
 
-    def name_trouble(self, address: str) -> str | None:
+    def dns_problem(self, address: str) -> str | None:
         return None
 
-    def barred(self, upstream: str, backend: BackendEntry) -> Barred:
-        return NONE_BARRED
+    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> DeniedEndpoints:
+        return NONE_DENIED
 
     def resolved(self) -> Resolved:
         return {}
 
-    def reading(self) -> Reading:
-        self._readings.append(Reading([self.memory]))
+    def read_counters(self) -> MetricsSnapshot:
+        self._readings.append(MetricsSnapshot([self.memory]))
         return self._readings[-1]
 
     def close(self) -> None:
@@ -368,10 +368,10 @@ class FakeInstance:
             reading.close()
         os.close(self.memory)
 
-    def unready(self) -> str:
+    def not_ready_reason(self) -> str:
         return self.why_unready
 
-    def note_asked(self) -> None:
+    def record_ready_probe(self) -> None:
         self.asked += 1
 
     def routed_revision(self) -> int:
@@ -381,15 +381,15 @@ class FakeInstance:
         return self.routed_revision() >= revision
 
     async def reload(
-        self, by: By, *, dry_run: bool, force: bool, undo: bool = False
+        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False
     ) -> Mapping[str, Any]:
         loaded = load(str(self.path), {})
         changes = diff(self.config, loaded.config)
         if not dry_run:
             self.config = loaded.config
-        return {"generation": 2, **changes.as_plain(), "refused": [], "stale": []}
+        return {"generation": 2, **changes.to_dict(), "refused": [], "stale": []}
 
-    async def sync(self, by: By, *, dry_run: bool) -> Mapping[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool) -> Mapping[str, Any]:
         return {"changed": [], "refused": [], "dry_run": dry_run}
 
     async def stop(self, drain: float | None) -> None:
@@ -400,17 +400,17 @@ class FakeInstance:
             raise OperatorError(self.upgrade_fails, "it keeps running unchanged")
         return 4711
 
-    async def take_file(self) -> None:
+    async def apply_file(self) -> None:
         """Apply the config file to the registry, as at startup."""
         for name, upstream in self.config.upstream.items():
             said = tuple(
-                Said(each.address, each.name, each.weight, each.backup)
+                FileBackend(each.address, each.name, each.weight, each.backup)
                 for each in upstream.backends or ()
             )
             await self.store.propose(
                 ApplyFile(
                     upstream=name,
-                    by=By(member="a", source="file"),
+                    by=Actor(member="a", source="file"),
                     at=wall_time(),
                     remembered=(),
                     said=said,
@@ -418,7 +418,7 @@ class FakeInstance:
             )
 
 
-class Answer:
+class AdminResponse:
     """An admin API response."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
@@ -442,7 +442,7 @@ class Answer:
         return str(plain["code"])
 
 
-class Office:
+class AdminHarness:
     """The servers, running on their own event loop in a thread, and a client."""
 
     def __init__(self, folder: Path, *, unix: bool = False) -> None:
@@ -456,14 +456,14 @@ class Office:
         self.probe_port = self._probe_sock.getsockname()[1]
         self.address = f"unix:{self.unix_path}" if unix else f"127.0.0.1:{self.port}"
 
-    def __enter__(self) -> Office:
+    def __enter__(self) -> AdminHarness:
         self._thread.start()
         self.run(self._open())
         return self
 
     def __exit__(self, *_: object) -> None:
         self.run(self._close())
-        self.run(no_sockets_left())
+        self.run(wait_sockets_released())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(PATIENCE)
         self._loop.close()
@@ -478,10 +478,10 @@ class Office:
         return self.run(self.instance.store.propose(command))
 
     async def _open(self) -> None:
-        await self.instance.take_file()
+        await self.instance.apply_file()
         self.admin = AdminServer(self.instance)
         self._probe = ProbeServer(self.instance, self.admin.alarms)
-        self.instance.memory_store.on_applied.append(self.admin.events.take)
+        self.instance.memory_store.on_applied.append(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
 
@@ -498,7 +498,7 @@ class Office:
         port: int | None = None,
         data: bytes | None = None,
         **headers: str,
-    ) -> Answer:
+    ) -> AdminResponse:
         """Send one request. Header names use `_` for `-`."""
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if body is not None:
@@ -514,15 +514,15 @@ class Office:
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:
-                return Answer(response)
+                return AdminResponse(response)
 
-    def get(self, path: str, **headers: Any) -> Answer:
+    def get(self, path: str, **headers: Any) -> AdminResponse:
         return self.ask("GET", path, **headers)
 
-    def judge(self, upstream: str, address: str, verdict: Health, reason: str = "200") -> None:
+    def set_health(self, upstream: str, address: str, verdict: Health, reason: str = "200") -> None:
         """Record a health check result."""
         check = {"at": 1.0, "ok": verdict is Health.HEALTHY, "reason": reason, "ms": 1.5}
-        self.instance.verdicts.setdefault(upstream, {})[address] = Check(verdict, check)
+        self.instance.statuses.setdefault(upstream, {})[address] = CheckStatus(verdict, check)
 
     def backend(self, key: str, upstream: str = "app") -> dict[str, Any]:
         """Return one backend as it appears in a listing."""
@@ -532,7 +532,7 @@ class Office:
         return dict(found[0])
 
 
-async def no_sockets_left() -> None:
+async def wait_sockets_released() -> None:
     """Wait until closed sockets are released. A socket that stays open is a leak."""
     selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
     async with asyncio.timeout(PATIENCE):
@@ -552,7 +552,7 @@ def _listening(folder: Path | None) -> socket.socket:
 
 
 @contextlib.contextmanager
-def office_in(folder: Path, *, unix: bool = False) -> Iterator[Office]:
-    """Run an `Office` for the duration of a test."""
-    with Office(folder, unix=unix) as office:
+def admin_harness_in(folder: Path, *, unix: bool = False) -> Iterator[AdminHarness]:
+    """Run an `AdminHarness` for the duration of a test."""
+    with AdminHarness(folder, unix=unix) as office:
         yield office

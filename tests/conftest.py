@@ -92,14 +92,14 @@ def pytest_collection(session: pytest.Session) -> Iterator[None]:
     gc.disable()
     try:
         if "PYTEST_XDIST_WORKER" in os.environ:
-            compile_a_share(session.config.args)
+            precompile_share(session.config.args)
         return (yield)
     finally:
         gc.freeze()
         gc.enable()
 
 
-def compile_a_share(asked: list[str]) -> None:
+def precompile_share(asked: list[str]) -> None:
     """Start with different files than parallel workers, so that they share the compilation."""
     places = [Path(each.partition("::")[0]).resolve() for each in asked]
     files = [path for place in places for path in sorted(place.rglob("test_*.py"))]
@@ -109,7 +109,7 @@ def compile_a_share(asked: list[str]) -> None:
             import_module(".".join(path.relative_to(HERE).with_suffix("").parts))
 
 
-def belongings() -> set[str]:
+def open_resources() -> set[str]:
     """List all file descriptors, threads and children of this process."""
     found = {f"thread {each.name}" for each in threading.enumerate()}
     # These pipes are pooled permanently.
@@ -138,9 +138,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     try:
         yield
     finally:
-        _file.note(item.nodeid)
+        _file.record_test(item.nodeid)
         if nextitem is None or nextitem.path != item.path:
-            for test, what in _file.left().items():
+            for test, what in _file.leaked().items():
                 item.user_properties.append((LEFT_BEHIND, f"{test}: {what}"))
 
 
@@ -161,7 +161,7 @@ def pytest_runtest_makereport(
     return report
 
 
-class FileOfTests:
+class LeakTracker:
     """
     Tracks the resources that a file's tests leak, which would eventually fail other tests.
 
@@ -174,21 +174,21 @@ class FileOfTests:
     def begin(self, path: Path) -> None:
         self.path = path
         gc.freeze()  # Exclude objects left by earlier files from future collections.
-        self._before = belongings()
+        self._before = open_resources()
         self._brought: dict[str, str] = {}  # Maps each resource to the test that created it.
 
-    def note(self, test: str) -> None:
+    def record_test(self, test: str) -> None:
         """Attribute new resources to this test."""
-        new = belongings() - self._before
+        new = open_resources() - self._before
         self._brought = {each: self._brought.get(each, test) for each in new}
 
-    def left(self) -> dict[str, str]:
+    def leaked(self) -> dict[str, str]:
         """
         Return each test's remaining resources, after closed ones have had time to be released.
         """
         gc.collect()  # Resources that only await garbage collection do not count as leaks.
         deadline = monotonic() + SETTLED_SECONDS
-        while (left := belongings() - self._before) and monotonic() < deadline:
+        while (left := open_resources() - self._before) and monotonic() < deadline:
             threading.Event().wait(0.01)
             gc.collect()
         found: dict[str, str] = {}
@@ -198,7 +198,7 @@ class FileOfTests:
         return found
 
 
-_file = FileOfTests()
+_file = LeakTracker()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -229,7 +229,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             area = area_of(HERE.parent / report.nodeid.partition("::")[0])
             failed[area] += outcome in ("failed", "error")
             tests[area] += 1
-    tell_what_is_left(terminalreporter)
+    report_leaks(terminalreporter)
     for reports in terminalreporter.stats.values():
         for report in reports:
             # Setup and teardown each have their own report.
@@ -246,7 +246,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"{area:20} {count:5} tests {seconds[area]:7.1f} s {share:5.0%}{bad}")
 
 
-def tell_what_is_left(terminalreporter: pytest.TerminalReporter) -> None:
+def report_leaks(terminalreporter: pytest.TerminalReporter) -> None:
     """Report the tests that leaked resources, and what they leaked."""
     found = [
         str(what)
@@ -266,12 +266,12 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     """Exit even if a failed test left a thread that Python would wait for."""
     if hasattr(config, "workerinput"):  # An xdist worker is terminated by the main process.
         return
-    watchdog = threading.Timer(LEFT_SECONDS, give_up)
+    watchdog = threading.Timer(LEFT_SECONDS, force_exit)
     watchdog.daemon = True
     watchdog.start()
 
 
-def give_up() -> None:
+def force_exit() -> None:
     """Exit immediately with a failure status, and report the threads that block the exit."""
     main = threading.main_thread()
     left = [each.name for each in threading.enumerate() if each is not main and not each.daemon]

@@ -26,7 +26,7 @@ class DnsServer:
     - `ttl`: the TTL of every record.
     - `old`: disables EDNS support.
     - `cut`: the maximum number of records over UDP (three without EDNS), as in Consul.
-    - `says_so`: marks truncated responses, as other servers do.
+    - `sets_truncated`: marks truncated responses, as other servers do.
     - `generous`: includes the addresses of a service's hosts with its SRV records.
     - `aliases`: maps a name to its CNAME target and TTL.
     - `place`: the listen address; port 0 selects any port.
@@ -40,7 +40,7 @@ class DnsServer:
         self.silent: set[tuple[str, str]] = set()
         self.old = False
         self.cut = 0
-        self.says_so = False
+        self.sets_truncated = False
         self.generous = False
         self.aliases: dict[str, tuple[str, int]] = {}
         self.asked: Counter[tuple[str, str]] = Counter()
@@ -113,7 +113,7 @@ class DnsServer:
                 host = record.split()[-1]
                 ips = self.records[host, "A"]
                 reply.additional.append(dns.rrset.from_text(host, self.ttl, "IN", "A", *ips))
-            if self.says_so and 0 < cut < len(records):
+            if self.sets_truncated and 0 < cut < len(records):
                 reply.flags |= dns.flags.TC
         elif not any(each == name for each, _ in self.records):
             reply.set_rcode(dns.rcode.NXDOMAIN)

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from lb.registry import LEVEL, EndLocks, ReleaseLock, TakeLock
+from lb.registry import FEATURE_LEVEL, AcquireLock, EndLocks, ReleaseLock
 
-NEXT = LEVEL + 1
+NEXT = FEATURE_LEVEL + 1
 
 
 @contextmanager
@@ -18,7 +18,7 @@ def next_version() -> Iterator[None]:
     knowing = [module for name, module in sys.modules.items() if name.startswith("lb.")]
     changes = [patch.object(each, "LEVEL", NEXT) for each in knowing if hasattr(each, "LEVEL")]
     changes += [
-        patch.object(each, "needs_level", NEXT) for each in (TakeLock, ReleaseLock, EndLocks)
+        patch.object(each, "needs_level", NEXT) for each in (AcquireLock, ReleaseLock, EndLocks)
     ]
     for change in changes:
         change.start()

@@ -21,8 +21,8 @@ from typing import TypeVar
 
 import pytest
 
-from lb.supervisor.fork_server import SHARED
-from lb.support.gc_control import no_collections
+from lb.supervisor.fork_server import PRELOAD_MODULES
+from lb.support.gc_control import gc_paused
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -52,28 +52,30 @@ MANY_BOOLS: dict[str, str] = {
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
-    "lb/discovery/dns.py DnsClient._run": "stored, and raised to the caller that waits",
-    "lb/balance/plugin_balancer.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
-    "lb/balance/plugin_balancer.py Guarded.pick": "likewise",
-    "lb/balance/plugin_balancer.py Guarded._tell": "likewise",
-    "lb/proxy/static/io_threads.py DiskThreads._work": "logged, and passed to the waiting task",
-    "lb/proxy/plugins/chain.py Chain.ask": "a hook that fails is counted and stood in for",
-    "lb/proxy/plugins/chain.py Chain.respond": "likewise",
-    "lb/proxy/plugins/chain.py Chain.finish": "likewise",
-    "lb/proxy/plugins/hooks.py PluginHooks.request_data": "one that fails cuts the message",
-    "lb/proxy/plugins/hooks.py PluginHooks._reworked": "likewise",
-    "lb/proxy/plugins/hooks.py PluginHooks._pass_on": "likewise",
+    "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
+    "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
+    "lb/balance/plugin_balancer.py PluginBalancer.pick": "likewise",
+    "lb/balance/plugin_balancer.py PluginBalancer._call_delegate": "likewise",
+    "lb/proxy/static/io_threads.py DiskThreads._run_jobs": "logged, and passed to the waiting task",
+    "lb/proxy/plugins/chain.py PluginChain.run_request_hooks": "applies the failure policy",
+    "lb/proxy/plugins/chain.py PluginChain.run_response_hooks": "likewise",
+    "lb/proxy/plugins/chain.py PluginChain.run_finish_hooks": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.on_request_data": "one that fails cuts the message",
+    "lb/proxy/plugins/hooks.py PluginHooks._modified_reply": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks._forward_response": "likewise",
     "lb/proxy/plugins/hooks.py PluginHooks.send_data": "likewise",
     "lb/proxy/plugins/hooks.py PluginHooks.send_end": "likewise",
-    "lb/proxy/plugins/host.py LiveContext._guard": "a plugin's task that fails is logged",
-    "lb/proxy/plugins/host.py PluginHost._start": "one that cannot be made is replaced",
-    "lb/control/parser_process.py _answer_and_end": "a failing fork reports the error and exits",
-    "lb/supervisor/fork_server.py _run_and_end": "likewise",
-    "lb/health/probe.py _ask_plugin": "an exception is the check's result",
-    "lb/admin/plugin_dry_run.py trial": "a plugin that fails is what was to be found out",
-    "lb/cluster/raft_replica.py Replica._do": "a member that fails midway logs it and stops",
-    "lb/cluster/transport/peers.py Peers._keep": "logged; given up, a member would seem to be away",
-    "lb/admin/middleware.py answer_errors": "a bug becomes a logged 500, never a dead admin",
+    "lb/proxy/plugins/host.py WorkerContext._call_guarded": "a plugin's task that fails is logged",
+    "lb/proxy/plugins/host.py PluginHost._start_plugin": "one that cannot be made is replaced",
+    "lb/control/parser_process.py _parse_and_exit": "a failing fork reports the error and exits",
+    "lb/supervisor/fork_server.py _run_and_exit": "likewise",
+    "lb/health/probe.py _probe_plugin": "an exception is the check's result",
+    "lb/admin/plugin_dry_run.py run_request_hooks": "reports the failure as its result",
+    "lb/cluster/raft_replica.py RaftReplica._run_on_core": "logs it and halts the member",
+    (
+        "lb/cluster/transport/peers.py PeerTransport._maintain_connection"
+    ): "logged; given up, a member would seem to be away",
+    "lb/admin/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
 }
 
 WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}
@@ -182,7 +184,7 @@ def all_nodes(source: Source) -> tuple[ast.AST, ...]:
 @pytest.fixture(scope="module", autouse=True)
 def _trees() -> Iterator[None]:
     """Exclude the syntax nodes from garbage collection, where they would cost a second per pass."""
-    with no_collections():
+    with gc_paused():
         yield
         for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
             remembered.cache_clear()
@@ -328,7 +330,7 @@ def test_entry_points_do_not_import_each_other() -> None:
 
 def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
     """Modules imported before the first fork are loaded only once, and delay no child."""
-    shared = {name for each in SHARED for name in closure(each)}
+    shared = {name for each in PRELOAD_MODULES for name in closure(each)}
     both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
 
     assert not shared - both
@@ -578,8 +580,8 @@ def documents() -> list[Path]:
         *ROOT.glob("*.md"),
         *(
             path
-            for folder in ("docs", "bench", "plugins")
-            for path in (ROOT / folder).rglob("*.md")
+            for directory in ("docs", "bench", "plugins")
+            for path in (ROOT / directory).rglob("*.md")
         ),
     ]
 

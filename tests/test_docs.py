@@ -21,9 +21,9 @@ from reference import decisions
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEMA = jsonschema_rs.validator_for(json_schema())
-FOLDERS = ("docs", "bench", "plugins", "changelog.d")
+DIRECTORIES = ("docs", "bench", "plugins", "changelog.d")
 PAGES = sorted(
-    [*ROOT.glob("*.md"), *(page for name in FOLDERS for page in (ROOT / name).rglob("*.md"))]
+    [*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))]
 )
 README_LINES_MAX = 130
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
@@ -67,18 +67,18 @@ def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> 
 @pytest.fixture(scope="module")
 def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the certificates, keys and tokens that the examples refer to."""
-    folder = tmp_path_factory.mktemp("examples")
+    directory = tmp_path_factory.mktemp("examples")
     authority = trustme.CA()
     for name in ("a", "example", "lb", "wild"):
         cert = authority.issue_cert(f"{name}.example.com")
-        cert.cert_chain_pems[0].write_to_path(folder / f"{name}.pem")
-        cert.private_key_pem.write_to_path(folder / f"{name}.key")
+        cert.cert_chain_pems[0].write_to_path(directory / f"{name}.pem")
+        cert.private_key_pem.write_to_path(directory / f"{name}.key")
     for name in ("backends", "clients", "internal"):
-        authority.cert_pem.write_to_path(folder / f"{name}-ca.pem")
+        authority.cert_pem.write_to_path(directory / f"{name}-ca.pem")
     for name in ("agent", "ops"):
-        (folder / f"{name}.token").write_text(name * 8)
-    (folder / "error.html").write_text("<h1>{status} {reason}</h1>")
-    return folder
+        (directory / f"{name}.token").write_text(name * 8)
+    (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
+    return directory
 
 
 def commands_in(text: str) -> Iterator[list[str]]:

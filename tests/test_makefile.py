@@ -15,13 +15,13 @@ STAMP = ".installed"
 @pytest.fixture
 def environment(tmp_path: Path) -> Path:
     """Return a virtual environment that is marked as fully installed."""
-    folder = tmp_path / "venv"
-    venv.create(folder, symlinks=True)
-    [packages] = folder.glob("lib/python*/site-packages")
+    directory = tmp_path / "venv"
+    venv.create(directory, symlinks=True)
+    [packages] = directory.glob("lib/python*/site-packages")
     (packages / "pip").mkdir()
     (packages / "pip/__init__.py").touch()
-    (folder / STAMP).touch()
-    return folder
+    (directory / STAMP).touch()
+    return directory
 
 
 def would_do(environment: Path) -> str:

@@ -7,29 +7,29 @@ from pathlib import Path
 
 import pytest
 
-from lb.support.linux import memory_file
-from lb.support.safe_open import open_below, read_public
+from lb.support.linux import create_memfd
+from lb.support.safe_open import open_beneath, read_public_file
 
 
 def test_a_memory_file_is_not_public() -> None:
-    with open(memory_file("marker"), "wb", buffering=0) as file:
+    with open(create_memfd("marker"), "wb", buffering=0) as file:
         file.write(b"marker")
         with pytest.raises(PermissionError):
-            read_public(f"/proc/self/fd/{file.fileno()}", 10)
+            read_public_file(f"/proc/self/fd/{file.fileno()}", 10)
         with pytest.raises(FileNotFoundError):
-            open_below("/", f"proc/self/fd/{file.fileno()}")
+            open_beneath("/", f"proc/self/fd/{file.fileno()}")
 
 
 def test_procfs_is_not_public() -> None:
     """Its modes say that any user may read this, but the kernel checks who is reading."""
     with pytest.raises(PermissionError):
-        read_public("/proc/self/maps", 10)
+        read_public_file("/proc/self/maps", 10)
     with pytest.raises(FileNotFoundError):
-        open_below("/proc", "self/maps", links=True)
+        open_beneath("/proc", "self/maps", links=True)
 
 
 def test_an_ordinary_file_is_public() -> None:
-    assert read_public("/etc/passwd", 0)
+    assert read_public_file("/etc/passwd", 0)
 
 
 def test_a_private_symlink_is_followed_when_a_file_is_opened(tmp_path: Path) -> None:
@@ -38,6 +38,6 @@ def test_a_private_symlink_is_followed_when_a_file_is_opened(tmp_path: Path) -> 
         (tmp_path / name).write_text("key")
     (tmp_path / "live.key").symlink_to("second")
     barred = [str(tmp_path / "live.key")]
-    os.close(open_below(str(tmp_path), "first", barred=barred))
+    os.close(open_beneath(str(tmp_path), "first", private=barred))
     with pytest.raises(FileNotFoundError):
-        open_below(str(tmp_path), "second", barred=barred)
+        open_beneath(str(tmp_path), "second", private=barred)

@@ -49,13 +49,13 @@ def run(*command: str | Path, cwd: Path) -> str:
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the sdist and the wheel."""
-    folder = tmp_path_factory.mktemp("dist")
-    run(sys.executable, "-m", "hatchling", "build", "-d", folder, cwd=ROOT)
-    return folder
+    directory = tmp_path_factory.mktemp("dist")
+    run(sys.executable, "-m", "hatchling", "build", "-d", directory, cwd=ROOT)
+    return directory
 
 
-def the_one(folder: Path, pattern: str) -> Path:
-    [found] = folder.glob(pattern)
+def the_one(directory: Path, pattern: str) -> Path:
+    [found] = directory.glob(pattern)
     return found
 
 
@@ -72,16 +72,16 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     Dependencies come from the test environment, later on the path than the wheel. No network is
     needed, and a file that is missing from the wheel still causes a failure.
     """
-    folder = tmp_path_factory.mktemp("env")
-    venv.create(folder, with_pip=False, symlinks=True)
-    python = folder / "bin" / "python"
+    directory = tmp_path_factory.mktemp("env")
+    venv.create(directory, with_pip=False, symlinks=True)
+    python = directory / "bin" / "python"
     options = ("--no-deps", "--no-index", "--quiet", "--disable-pip-version-check")
-    run(sys.executable, "-m", "pip", "--python", python, "install", *options, wheel, cwd=folder)
-    site = the_one(folder, "lib/python*/site-packages")
+    run(sys.executable, "-m", "pip", "--python", python, "install", *options, wheel, cwd=directory)
+    site = the_one(directory, "lib/python*/site-packages")
     # addsitedir would also process the editable install's .pth file. That is harmless after the
     # wheel, but a plain path entry avoids it.
     (site / "lent.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    return folder / "bin"
+    return directory / "bin"
 
 
 def test_the_wheel_holds_package_plugins_and_sample(wheel: Path) -> None:

@@ -29,19 +29,24 @@ from typing import Final
 import uvloop
 
 from lb.config.schema import Config
-from lb.ipc.config_snapshot import Assembly, Composer, Edition, Sources
+from lb.ipc.config_snapshot import (
+    ConfigSnapshot,
+    SnapshotAssembler,
+    SnapshotBuilder,
+    SnapshotInputs,
+)
 from lb.ipc.shared_table import SharedTables
-from lb.ipc.shared_table import create as create_tables
+from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import Health
 from lb.proxy.server import ProxyServer
 from lb.proxy.worker import GC_AFTER_OBJECTS
-from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
-from lb.telemetry.metrics import Meters, create_memory
+from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
+from lb.telemetry.metrics import MetricsWriter, create_memory
 
 LIVE_MS: Final = 20.0
 STALL_MS: Final = 5.0
 HASH_STALL_MS: Final = 15.0
-BY: Final = Changed(By("bench", "bench"), 1, 0.0)
+BY: Final = ChangeStamp(Actor("bench", "bench"), 1, 0.0)
 BALANCERS: Final = ("round_robin", "least_requests", "two_choices", "random", "peak_ewma", "hash")
 
 
@@ -57,16 +62,18 @@ def config_of(balance: str) -> Config:
     )
 
 
-def sources_of(balance: str, count: int) -> Sources:
+def sources_of(balance: str, count: int) -> SnapshotInputs:
     """Return sources with `count` healthy backends."""
     addresses = [f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}:8080" for n in range(count)]
     backends = {each: BackendEntry(each, BY) for each in addresses}
     registry = Registry(id="bench", revision=1, upstreams={"app": UpstreamEntry(1, backends)})
-    verdicts = {"app": dict.fromkeys(addresses, Health.HEALTHY)}
-    return Sources(config_of(balance), registry, verdicts)
+    statuses = {"app": dict.fromkeys(addresses, Health.HEALTHY)}
+    return SnapshotInputs(config_of(balance), registry, statuses)
 
 
-def with_entries(sources: Sources, change: Callable[[dict[str, BackendEntry]], None]) -> Sources:
+def with_entries(
+    sources: SnapshotInputs, change: Callable[[dict[str, BackendEntry]], None]
+) -> SnapshotInputs:
     """Return a copy of `sources` with `change` applied to its backends."""
     entry = sources.registry.upstreams["app"]
     backends = dict(entry.backends)
@@ -103,14 +110,14 @@ def replace_all(entries: dict[str, BackendEntry]) -> None:
         entries[other] = BackendEntry(other, BY)
 
 
-def one_unhealthy(sources: Sources) -> Sources:
+def one_unhealthy(sources: SnapshotInputs) -> SnapshotInputs:
     """Mark one backend as unhealthy."""
-    verdicts = dict(sources.verdicts["app"])
-    verdicts[next(iter(verdicts))] = Health.UNHEALTHY
-    return replace(sources, verdicts={"app": verdicts})
+    statuses = dict(sources.health["app"])
+    statuses[next(iter(statuses))] = Health.UNHEALTHY
+    return replace(sources, health={"app": statuses})
 
 
-CHANGES: Final[dict[str, Callable[[Sources], Sources]]] = {
+CHANGES: Final[dict[str, Callable[[SnapshotInputs], SnapshotInputs]]] = {
     "the first one": lambda sources: sources,
     "one verdict": one_unhealthy,
     "one more": lambda sources: with_entries(sources, add_one),
@@ -125,10 +132,10 @@ CHANGES: Final[dict[str, Callable[[Sources], Sources]]] = {
 class Worker:
     """The part of a worker that applies config snapshots."""
 
-    assembly: Assembly
+    assembly: SnapshotAssembler
     server: ProxyServer
 
-    async def turns(self, edition: Edition, held: Edition | None) -> list[float]:
+    async def turns(self, edition: ConfigSnapshot, held: ConfigSnapshot | None) -> list[float]:
         """Apply a snapshot frame by frame and return the time of each iteration, in ms."""
         before = held.parts if held is not None else {}
         steps: list[Callable[[], None]] = [
@@ -151,7 +158,7 @@ class Worker:
         """Activate the assembled snapshot."""
         change = self.assembly.commit(number)
         self.server.config.install(
-            change.plans, change.upstreams, change.verdicts, change.material, change.ejections
+            change.config, change.upstreams, change.health, change.tls_material, change.ejections
         )
 
 
@@ -160,16 +167,18 @@ async def measure(balance: str, what: str, count: int) -> list[float]:
     loop = asyncio.get_running_loop()
     memory = create_memory()
     tables = create_tables(64)
-    server = ProxyServer(loop, 0, 1, Meters(memory), random.Random(7), SharedTables(tables).table)
+    server = ProxyServer(
+        loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table
+    )
     os.close(tables)
-    worker = Worker(Assembly(), server)
+    worker = Worker(SnapshotAssembler(), server)
     os.close(memory)
-    composer = Composer("bench", "lb-00000000")
+    composer = SnapshotBuilder("bench", "lb-00000000")
     sources = sources_of(balance, count)
-    first = composer.compose(sources, 1)
+    first = composer.build(sources, 1)
     turns = await worker.turns(first, None)
     if what != "the first one":
-        turns = await worker.turns(composer.compose(CHANGES[what](sources), 2), first)
+        turns = await worker.turns(composer.build(CHANGES[what](sources), 2), first)
     worker.server.close()
     return turns
 

@@ -25,13 +25,13 @@ from pathlib import Path
 
 from lb.http.header_policy import HOP_BY_HOP
 from lb.http.message import RequestHead
-from lb.http1.parser import read_request_head, read_response_head
+from lb.http1.parser import parse_request_head, parse_response_head
 
 TARGET_US = 2.0  # Allowed extra cost for request and response headers together.
 TURNS = 3  # Runs per checkout.
 SUM = "both, validated:"
 ROUNDS = 5
-HEADS = 64  # Distinct header blocks, used in rotation so that none repeats the previous one.
+BLOCK_COUNT = 64  # Distinct header blocks, used in rotation so that none repeats the previous one.
 
 REQUEST = (
     b"GET /catalogue/chairs?n=%d HTTP/1.1\r\n"
@@ -59,9 +59,9 @@ RESPONSE = (
 Reader = Callable[[bytes], object]
 
 
-def believe_request(octets: bytes) -> object:
+def believe_request(data: bytes) -> object:
     """Parse request headers without validation."""
-    line, _, rest = octets.partition(b"\r\n")
+    line, _, rest = data.partition(b"\r\n")
     method, target, version = line.split(b" ")
     kept, host, length, chunked = [b""], b"", -1, False
     for field in rest[:-4].split(b"\r\n"):
@@ -78,9 +78,9 @@ def believe_request(octets: bytes) -> object:
     return method, target, version, host, length, chunked, b"\r\n".join(kept)
 
 
-def believe_response(octets: bytes) -> object:
+def believe_response(data: bytes) -> object:
     """Parse response headers without validation."""
-    line, _, rest = octets.partition(b"\r\n")
+    line, _, rest = data.partition(b"\r\n")
     version, status, _ = line.split(b" ", 2)
     kept, length, chunked = [b""], -1, False
     for field in rest[:-4].split(b"\r\n"):
@@ -95,52 +95,55 @@ def believe_response(octets: bytes) -> object:
     return version, int(status), length, chunked, b"\r\n".join(kept)
 
 
-def judge_request(octets: bytes) -> object:
+def validate_request(data: bytes) -> object:
     """Parse request headers with Accord's validating parser."""
-    return read_request_head(octets, None, 8192, 100)
+    return parse_request_head(data, None, 8192, 100)
 
 
-def judge_response(octets: bytes) -> object:
+def validate_response(data: bytes) -> object:
     """Parse response headers with Accord's validating parser."""
-    return read_response_head(octets, None)
+    return parse_response_head(data, None)
 
 
 def compare(before: RequestHead) -> Reader:
     """Return a reader that only compares the headers with the previous ones."""
-    return lambda octets: before if before.octets == octets else None
+    return lambda data: before if before.raw == data else None
 
 
-def cost_us(read: Reader, heads: list[bytes], seconds: float) -> float:
+def cost_us(read: Reader, header_blocks: list[bytes], seconds: float) -> float:
     """Return the microseconds per header block, as the median of several rounds."""
     runs = []
     for _ in range(ROUNDS):
         done, start = 0, time.perf_counter()
         while time.perf_counter() - start < seconds / ROUNDS:
-            for octets in heads:
-                read(octets)
-            done += len(heads)
+            for data in header_blocks:
+                read(data)
+            done += len(header_blocks)
         runs.append((time.perf_counter() - start) * 1e6 / done)
     return statistics.median(runs)
 
 
 def report(seconds: float) -> Iterable[str]:
     """Return a table, row by row, and whether the target is met."""
-    requests = [REQUEST % (n, n) for n in range(HEADS)]
-    responses = [RESPONSE % (n % 60) for n in range(HEADS)]
-    first = read_request_head(requests[0], None, 8192, 100)
-    yield f"µs per header block; {HEADS} distinct blocks, median of {ROUNDS} rounds"
+    requests = [REQUEST % (n, n) for n in range(BLOCK_COUNT)]
+    responses = [RESPONSE % (n % 60) for n in range(BLOCK_COUNT)]
+    first = parse_request_head(requests[0], None, 8192, 100)
+    yield f"µs per header block; {BLOCK_COUNT} distinct blocks, median of {ROUNDS} rounds"
     yield f"{'':24} {'believed':>9} {'judged':>9} {'checks':>9}"
     total = 0.0
     ours = 0.0
-    for name, heads, believe, judge in (
-        ("request, 12 fields", requests, believe_request, judge_request),
-        ("response, 5 fields", responses, believe_response, judge_response),
+    for name, header_blocks, believe, validate in (
+        ("request, 12 fields", requests, believe_request, validate_request),
+        ("response, 5 fields", responses, believe_response, validate_response),
     ):
-        trusting, strict = cost_us(believe, heads, seconds), cost_us(judge, heads, seconds)
+        trusting, strict = (
+            cost_us(believe, header_blocks, seconds),
+            cost_us(validate, header_blocks, seconds),
+        )
         total += strict - trusting
         ours += strict
         yield f"{name:24} {trusting:9.2f} {strict:9.2f} {strict - trusting:9.2f}"
-    again = cost_us(compare(first), [requests[0]] * HEADS, seconds)
+    again = cost_us(compare(first), [requests[0]] * BLOCK_COUNT, seconds)
     yield f"{'the same head again':24} {'':>9} {again:9.2f} {'':>9}"
     yield f"checks of one request and its response: {total:.2f} µs"
     yield f"{SUM} {ours:.2f} µs"
@@ -163,8 +166,8 @@ def against(folder: Path, seconds: float) -> str:
             both.append(float(done.stdout.rpartition(SUM)[2].split()[0]))
         differences.append(both[1] - both[0])
     more = statistics.median(differences)
-    verdict = "met" if more <= TARGET_US else "missed"
-    return f"against before: {more:+.2f} µs per request; target {TARGET_US:g}: {verdict}"
+    result = "met" if more <= TARGET_US else "missed"
+    return f"against before: {more:+.2f} µs per request; target {TARGET_US:g}: {result}"
 
 
 def main() -> None:

@@ -20,16 +20,16 @@ import sys
 from time import monotonic, process_time
 from typing import Any, Final
 
-from lb.http.client_info import direct
-from lb.http1.parser import read_request_head, read_response_head
+from lb.http.client_info import direct_client
+from lb.http1.parser import parse_request_head, parse_response_head
 from lb.model import Endpoint, Listener, Upstream
 from lb.plugin import Plugin, Request, Response
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.exchange import Exchange
-from lb.proxy.plugins.chain import Chain, LivePlugin
-from lb.proxy.plugins.hooks import open_with_plugins
-from lb.proxy.route_context import RouteStats, WorkerState
-from lb.telemetry.metrics import Meters, create_memory
+from lb.proxy.plugins.chain import LoadedPlugin, PluginChain
+from lb.proxy.plugins.hooks import run_request_plugins
+from lb.proxy.route_context import RouteContext, WorkerState
+from lb.telemetry.metrics import MetricsWriter, create_memory
 from lb.testing import FakeContext
 
 TARGET_US: Final = 0.5
@@ -86,7 +86,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     """Return a function that runs one complete request through these plugins."""
     loop = asyncio.new_event_loop()
     memory = create_memory()
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     os.close(memory)
     worker = WorkerState(loop, meters, random.Random(1), 0)
     upstream = LiveUpstream("app", loop, worker.deadlines, meters, random.Random(1))
@@ -95,15 +95,15 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     for live in upstream._endpoints.values():
         live.pool = doll
     lives = [
-        LivePlugin(
-            each(None, FakeContext()), "bench", "", meters, lambda *_: None, passes_over=False
+        LoadedPlugin(
+            each(None, FakeContext()), "bench", "", meters, lambda *_: None, fail_open=False
         )
         for each in plugins
     ]
-    route = RouteStats(meters, "web", None, "app", Chain(lives) if lives else None)
-    head = read_request_head(HEAD, None, 8192, 100)
-    answer = read_response_head(ANSWER, None)
-    client = direct("192.0.2.1")
+    route = RouteContext(meters, "web", None, "app", PluginChain(lives) if lives else None)
+    head = parse_request_head(HEAD, None, 8192, 100)
+    answer = parse_response_head(ANSWER, None)
+    client = direct_client("192.0.2.1")
 
     def carry() -> None:
         now = monotonic()
@@ -111,9 +111,9 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
         if route.chain is None:
             exchange.start(b"")
         else:
-            open_with_plugins(exchange, route.chain, b"")
-        exchange.response_started(answer, None, b"", now)
-        exchange.response_ended(now, reusable=True)
+            run_request_plugins(exchange, route.chain, b"")
+        exchange.on_response_head(answer, None, b"", now)
+        exchange.on_response_end(now, reusable=True)
 
     return carry
 

@@ -68,10 +68,10 @@ class Trio:
                 self.wires += ready.send_now
                 if ready.persist:
                     self.logs[number].save(ready.persist)
-                    node.persisted(ready.persist.seq)
-                    self.wires += ready.persist.then_send
+                    node.report_persisted(ready.persist.seq)
+                    self.wires += ready.persist.send_after
                 if ready.apply:
-                    node.applied(ready.apply[-1].index)
+                    node.report_applied(ready.apply[-1].index)
                     self.applied += len(ready.apply) if number == 1 else 0
         return bool(self.wires)
 
@@ -113,8 +113,8 @@ def report(seconds: float, size: int) -> Iterable[str]:
         yield f"{batch:6} {rate:12,.0f} {1e6 / rate:8.1f} {runs[0][1]:14.2f}"
         if batch == TARGET_BATCH:
             reached = rate
-    verdict = "met" if reached >= TARGET else "missed"
-    yield f"target: {TARGET:,} proposals/s in batches of {TARGET_BATCH}: {verdict}"
+    result = "met" if reached >= TARGET else "missed"
+    yield f"target: {TARGET:,} proposals/s in batches of {TARGET_BATCH}: {result}"
 
 
 def main() -> None:

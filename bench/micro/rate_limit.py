@@ -22,10 +22,10 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from lb.http.client_info import ClientInfo, direct
+from lb.http.client_info import ClientInfo, direct_client
 from lb.http.message import RequestHead
-from lb.http1.parser import read_request_head
-from lb.ipc.shared_table import SharedTables, create
+from lb.http1.parser import parse_request_head
+from lb.ipc.shared_table import SharedTables, create_table_memory
 from lb.plugin import Plugin, Request, Table
 from lb.testing import FakeContext, make
 
@@ -45,7 +45,7 @@ class Exchange:
     _head: RequestHead
     _client_info: ClientInfo
     request_id: bytes = b"bench"
-    place: tuple[str, str, str] = ("web", "api", "app")
+    route_labels: tuple[str, str, str] = ("web", "api", "app")
 
     @property
     def head(self) -> RequestHead:
@@ -84,8 +84,8 @@ class Clocked(FakeContext):
 
 def requests(addresses: Iterable[str]) -> list[Request]:
     """Return one request per address."""
-    head = read_request_head(HEAD, None, 8192, 100)
-    return [Request(Exchange(head, direct(address))) for address in addresses]
+    head = parse_request_head(HEAD, None, 8192, 100)
+    return [Request(Exchange(head, direct_client(address))) for address in addresses]
 
 
 def cost_us(hook: Callable[[Request], Any], given: list[Request], seconds: float) -> float:
@@ -135,7 +135,7 @@ def main() -> int:
     for what, key, asked in rows:
         figures = []
         for shared in (False, True):
-            descriptor = create()
+            descriptor = create_table_memory()
             hook = hook_of(key, SharedTables(descriptor) if shared else None)
             os.close(descriptor)
             runs = [cost_us(hook, asked, given.seconds) for _ in range(given.rounds)]

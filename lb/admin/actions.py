@@ -9,122 +9,130 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.admin.access import who_of
-from lb.admin.controller_api import Instance, aside
+from lb.admin.access import caller_name
+from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain import (
-    Serving,
-    as_plugins_see_it,
-    asked_of_cache,
-    explain,
-    question_in,
-    serving_of,
-    uses_in,
-    with_plugins,
+    DecodedSnapshot,
+    add_plugin_results,
+    cache_lookup_target,
+    decode_snapshot,
+    explain_request,
+    listed_plugin_uses,
+    parse_explain_request,
+    to_plugin_request,
 )
-from lb.admin.explain_static import with_files
-from lb.admin.middleware import flag, only, read_object, respond, seconds_in
-from lb.admin.operations import BACKEND, Need, Operation
-from lb.admin.plugin_dry_run import try_plugins
+from lb.admin.explain_static import add_file_lookup
+from lb.admin.middleware import only_fields, parse_seconds, query_flag, read_json_body, respond
+from lb.admin.operations import BACKEND, Operation, Permission
+from lb.admin.plugin_dry_run import dry_run_plugins
 from lb.admin.problems import ApiProblem
-from lb.admin.reads import entry_of, known_key, known_upstream
-from lb.admin.writes import by_of
-from lb.health.overrides import WORDS
+from lb.admin.reads import require_backend_key, require_upstream, upstream_entry
+from lb.admin.writes import request_actor
+from lb.health.overrides import FORCE_VALUES
 
 log = logging.getLogger("lb.audit")
 
 WAITING_MAX: Final = 8  # Maximum number of explain requests running or queued to run plugins.
 
 
-class Actions:
+class ActionHandlers:
     """Handlers for POST operations other than ordinary registry writes."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
-        self._serving: tuple[int, Serving] | None = None  # Cached by snapshot number.
-        self._trials = asyncio.Lock()  # Allows one plugin subprocess at a time.
-        self._waiting = 0  # Requests that hold or wait for `_trials`.
+        self._decoded: tuple[int, DecodedSnapshot] | None = None  # Cached by snapshot number.
+        self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
+        self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
 
-    @Operation("POST", "/v1/config/reload", Need.ADMIN, "Reload", takes="dry_run undo force note")
+    @Operation(
+        "POST", "/v1/config/reload", Permission.ADMIN, "Reload", params="dry_run undo force note"
+    )
     async def reload(self, request: web.Request) -> web.Response:
         """Reload the config file."""
-        await read_object(request)
-        by = by_of(request, self._instance)
+        await read_json_body(request)
+        by = request_actor(request, self._instance)
         reply = await self._instance.reload(
             by,
-            dry_run=flag(request, "dry_run"),
-            force=flag(request, "force"),
-            undo=flag(request, "undo"),
+            dry_run=query_flag(request, "dry_run"),
+            force=query_flag(request, "force"),
+            undo=query_flag(request, "undo"),
         )
         return respond(dict(reply))
 
-    @Operation("POST", "/v1/config/sync", Need.ADMIN, "Reload", takes="dry_run note")
+    @Operation("POST", "/v1/config/sync", Permission.ADMIN, "Reload", params="dry_run note")
     async def sync(self, request: web.Request) -> web.Response:
         """Reset the registry's last-applied config to this instance's config file."""
-        await read_object(request)
-        by = by_of(request, self._instance)
-        reply = await self._instance.sync(by, dry_run=flag(request, "dry_run"))
+        await read_json_body(request)
+        by = request_actor(request, self._instance)
+        reply = await self._instance.sync(by, dry_run=query_flag(request, "dry_run"))
         return respond(dict(reply))
 
-    @Operation("POST", "/v1/explain", Need.READ, body="ExplainRequest")
+    @Operation("POST", "/v1/explain", Permission.READ, body="ExplainRequest")
     async def explain(self, request: web.Request) -> web.Response:
         """Explain how a request would be routed, without sending it."""
-        question = question_in(await read_object(request))
-        serving = await self._newest()
-        stopping = self._instance.standing().stopping
+        query = parse_explain_request(await read_json_body(request))
+        decoded = await self._latest_snapshot()
+        stopping = self._instance.status().stopping
         # `explain` builds a router from every route, so run it in a thread.
-        plain = await aside(lambda: explain(question, serving, stopping=stopping))
-        plain = await with_files(plain, serving.plans, question.headers)
-        if uses := uses_in(plain, serving.plans):
+        result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
+        result = await add_file_lookup(result, decoded.config, query.headers)
+        if uses := listed_plugin_uses(result, decoded.config):
             code = self._instance.config.plugins.code
             if self._waiting >= WAITING_MAX:
-                said = f"{WAITING_MAX} explain requests are already waiting to run plugins"
-                raise ApiProblem("busy", said, "try again later")
+                detail = f"{WAITING_MAX} explain requests are already waiting to run plugins"
+                raise ApiProblem("busy", detail, "try again later")
             self._waiting += 1
             try:
-                async with self._trials:
-                    tried = await try_plugins(uses, code, as_plugins_see_it(question, plain))
+                async with self._plugin_lock:
+                    tried = await dry_run_plugins(uses, code, to_plugin_request(query, result))
             finally:
                 self._waiting -= 1
-            plain = with_plugins(plain, tried)
-        if target := asked_of_cache(plain, question, serving.plans):
-            about = {"route": plain["route"], "host": plain["host"], "target": target}
-            told = await self._instance.ask_workers("kept", **about)
-            plain["cache"] = sorted(told, key=itemgetter("worker"))
-        return respond(plain)
+            result = add_plugin_results(result, tried)
+        if target := cache_lookup_target(result, query, decoded.config):
+            about = {"route": result["route"], "host": result["host"], "target": target}
+            entries = await self._instance.query_workers("kept", **about)
+            result["cache"] = sorted(entries, key=itemgetter("worker"))
+        return respond(result)
 
-    @Operation("POST", BACKEND + "/force", Need.WRITE, body="Force", takes="note")
+    @Operation("POST", BACKEND + "/force", Permission.WRITE, body="Force", params="note")
     async def force(self, request: web.Request) -> web.Response:
         """Force a backend up or down on this instance only; works without a quorum."""
-        upstream = known_upstream(self._instance, request.match_info["upstream"])
-        key = known_key(upstream, entry_of(self._instance, upstream), request.match_info["backend"])
-        to = only(await read_object(request), "to").get("to")
-        if to not in WORDS:
+        upstream = require_upstream(self._instance, request.match_info["upstream"])
+        key = require_backend_key(
+            upstream, upstream_entry(self._instance, upstream), request.match_info["backend"]
+        )
+        to = only_fields(await read_json_body(request), "to").get("to")
+        if to not in FORCE_VALUES:
             raise ApiProblem(
                 "bad-request",
-                f'the field "to" in the request body must be one of {", ".join(WORDS)}',
+                f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}',
             )
-        by = by_of(request, self._instance)
+        by = request_actor(request, self._instance)
         who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
         self._instance.force(upstream, key, to, who)
-        plain = {"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name}
-        return respond(plain)
+        result = {"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name}
+        return respond(result)
 
-    @Operation("POST", "/v1/stop", Need.ADMIN, body="Stop", body_required=False, statuses="202")
+    @Operation(
+        "POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202"
+    )
     async def stop(self, request: web.Request) -> web.Response:
         """Shut down this instance gracefully."""
-        drain = seconds_in(only(await read_object(request), "drain").get("drain"), "drain")
-        standing, node = self._instance.standing(), self._instance.config.node
-        self._note("shutdown", request)
+        drain = parse_seconds(
+            only_fields(await read_json_body(request), "drain").get("drain"), "drain"
+        )
+        status, node = self._instance.status(), self._instance.config.node
+        self._log_audit("shutdown", request)
         await self._instance.stop(drain)
-        plain = {
+        result = {
             "stopping": True,
-            "pid": standing.pid,
+            "pid": status.pid,
             "grace_s": node.shutdown_delay,
             "drain_s": node.drain_timeout if drain is None else drain,
         }
-        return respond(plain, 202)
+        return respond(result, 202)
 
-    @Operation("POST", "/v1/upgrade", Need.ADMIN, statuses="202")
+    @Operation("POST", "/v1/upgrade", Permission.ADMIN, statuses="202")
     async def upgrade(self, request: web.Request) -> web.Response:
         """
         Upgrade this instance to the installed version without downtime.
@@ -132,19 +140,22 @@ class Actions:
         The response is sent when the new workers are serving. This controller then exits, and the
         admin API is unavailable until the new controller has started.
         """
-        only(await read_object(request))
-        self._note("upgrade", request)
+        only_fields(await read_json_body(request))
+        self._log_audit("upgrade", request)
         pid = await self._instance.upgrade()
         return respond({"upgrading": True, "pid": pid}, 202)
 
-    def _note(self, what: str, request: web.Request) -> None:
+    def _log_audit(self, what: str, request: web.Request) -> None:
         """Write an audit log line, because the replicated log does not record this action."""
-        who = who_of(request) or "a local user"
+        who = caller_name(request) or "a local user"
         log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
 
-    async def _newest(self) -> Serving:
-        edition, known = self._instance.edition, self._serving
-        if known is None or known[0] != edition.number:
+    async def _latest_snapshot(self) -> DecodedSnapshot:
+        snapshot, known = self._instance.snapshot, self._decoded
+        if known is None or known[0] != snapshot.number:
             # Decoding is slow with thousands of upstreams.
-            known = self._serving = edition.number, await aside(lambda: serving_of(edition))
+            known = self._decoded = (
+                snapshot.number,
+                await run_in_thread(lambda: decode_snapshot(snapshot)),
+            )
         return known[1]

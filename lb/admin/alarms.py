@@ -13,26 +13,28 @@ from functools import partial
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from lb.admin.controller_api import Instance, beside
-from lb.admin.recent_stats import Recent
-from lb.admin.traffic import CLASSES, COLUMNS, History
-from lb.cluster.status import GroupStanding
+from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.recent_stats import RecentStats
+from lb.admin.traffic import COLUMNS, STATUS_CLASSES, TrafficHistory
+from lb.cluster.status import ClusterStatus
 from lb.telemetry import daemon_log
-from lb.telemetry.line_writer import INHERITED, why_closed
-from lb.telemetry.metrics import Reading
+from lb.telemetry.line_writer import INHERITED, diagnose_log_path
+from lb.telemetry.metrics import MetricsSnapshot
 
 ALARMS: Final = (
     *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
     *("log-lost", "log-stale", "plugin-off", "unknown-proxy"),
 )
-LOOK_SECONDS: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
-ROOM_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
+REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
+FREE_BYTES_MIN: Final = (
+    8 << 20
+)  # Free bytes in `node.data_dir` below which the disk counts as full.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
 SLOW_S: Final = 0.5
 # The client-errors alarm needs this many 4xx responses since the second newest history point,
 ERRORS_MIN: Final = 10
-ERRORS_SHARE: Final = 0.1  # which must be at least this fraction of all responses,
-ERRORS_TIMES: Final = 3  # and at least this multiple of the usual fraction.
+ERRORS_FRACTION: Final = 0.1  # which must be at least this fraction of all responses,
+ERRORS_FACTOR: Final = 3  # and at least this multiple of the usual fraction.
 
 
 class Alarm(NamedTuple):
@@ -43,59 +45,70 @@ class Alarm(NamedTuple):
     view: str
 
 
-class Alarms:
+class AlarmMonitor:
     """Derives alarms from the counters, the disk and the cluster status."""
 
-    def __init__(self, instance: Instance, recent: Recent, history: History) -> None:
+    def __init__(
+        self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory
+    ) -> None:
         self._instance, self._recent, self._history = instance, recent, history
-        self.told: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
+        self.for_peers: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
 
     async def run(self) -> None:
         """
-        Refresh `told` periodically until cancelled, so that other members can show our alarms.
+        Refresh `for_peers` periodically until cancelled, so that other members can show our alarms.
         """
         while True:
-            group = self._instance.group.standing()
-            self.told = await beside(partial(self._for_others, group), self._instance)
-            await asyncio.sleep(LOOK_SECONDS)
+            cluster = self._instance.cluster.status()
+            self.for_peers = await with_counters(
+                partial(self._alarms_for_peers, cluster), self._instance
+            )
+            await asyncio.sleep(REFRESH_S)
 
-    def _for_others(self, group: GroupStanding, reading: Reading) -> dict[str, str]:
+    def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
         """Return the problems that other members cannot detect themselves."""
         instance = self._instance
-        found = {each.alarm: each.text for each in self.of(group, reading)}
+        found = {each.alarm: each.text for each in self.active(cluster, reading)}
         found.pop("configs-differ", None)
-        if unready := instance.unready():
+        if unready := instance.not_ready_reason():
             found["not-ready"] = f"not ready: {unready}"
-        if error := instance.standing().error:
+        if error := instance.status().error:
             found["reload-failed"] = f"the last reload failed: {error.splitlines()[0]}"
         return found
 
-    def of(self, group: GroupStanding, reading: Reading) -> list[Alarm]:
+    def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
         """Return the alarms that are currently active."""
-        return [*self._of_traffic(reading), *self._of_instance(reading), *_of_group(group)]
+        return [
+            *self._traffic_alarms(reading),
+            *self._instance_alarms(reading),
+            *_cluster_alarms(cluster),
+        ]
 
-    def to_plain(self, group: GroupStanding, reading: Reading) -> list[dict[str, Any]]:
-        return [each._asdict() for each in self.of(group, reading)]
+    def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[dict[str, Any]]:
+        return [each._asdict() for each in self.active(cluster, reading)]
 
-    def _of_traffic(self, reading: Reading) -> Iterator[Alarm]:
-        troubles = self._recent.troubles(reading)
-        away = troubles["turned_away"]
-        if away or troubles["accept_paused"]:
+    def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+        problems = self._recent.problem_summary(reading)
+        rejected = problems["turned_away"]
+        if rejected or problems["accept_paused"]:
             yield Alarm(
                 "accept-paused",
-                f"NEW CONNECTIONS ARE WAITING{f' ({away} recently rejected)' if away else ''}: "
+                "NEW CONNECTIONS ARE "
+                f"WAITING{f' ({rejected} recently rejected)' if rejected else ''}: "
                 "the file descriptor limit or limits.connections is reached; find the clients "
                 "with `lb client list` and block them with `lb client block`",
                 "clients",
             )
-        for name in troubles["plugins_off"]:
+        for name in problems["plugins_off"]:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
             yield Alarm("plugin-off", text, "requests")
-        if lost := troubles["log_lines_lost"]:
-            why = _why_closed(self._instance.config.access_log.output)
-            text = f"{lost} access log lines were recently dropped; {why or 'see the daemon log'}"
+        if lost := problems["log_lines_lost"]:
+            reason = _describe_open_error(self._instance.config.access_log.output)
+            text = (
+                f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
+            )
             yield Alarm("log-lost", text, "instance")
-        if more := self._client_errors(reading):
+        if more := self._client_error_alarm(reading):
             yield Alarm("client-errors", more, "changes")
         for name, count in self._recent.unknown_proxies(reading).items():
             yield Alarm(
@@ -106,70 +119,75 @@ class Alarms:
                 "requests",
             )
 
-    def _client_errors(self, reading: Reading) -> str:
+    def _client_error_alarm(self, reading: MetricsSnapshot) -> str:
         """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
-        before, points = self._history.before, tuple(self._history.points)
+        before, points = self._history.previous, tuple(self._history.points)
         if before is None:
             return ""
-        codes = before.since(reading, "lb_requests_total", "code")
+        codes = before.deltas_since(reading, "lb_requests_total", "code")
         errors = {code: count for (code,), count in codes.items() if code[:1] == "4"}
         share = sum(errors.values()) / max(1, sum(codes.values()))
-        if sum(errors.values()) < ERRORS_MIN or share < ERRORS_SHARE:
+        if sum(errors.values()) < ERRORS_MIN or share < ERRORS_FRACTION:
             return ""
-        places = [COLUMNS.index(each) for each in CLASSES]
-        rows = [[point[place] for place in places] for point in points]
-        usual = median([row[2] / sum(row) for row in rows if sum(row)] or [share])
-        if share < ERRORS_TIMES * usual:
+        columns = [COLUMNS.index(each) for each in STATUS_CLASSES]
+        rows = [[point[column] for column in columns] for point in points]
+        baseline = median([row[2] / sum(row) for row in rows if sum(row)] or [share])
+        if share < ERRORS_FACTOR * baseline:
             return ""
         worst = max(errors, key=errors.__getitem__)
         return (
-            f"{share:.0%} of responses are 4xx, mostly {worst} (normally {usual:.0%}); run `lb "
+            f"{share:.0%} of responses are 4xx, mostly {worst} (normally {baseline:.0%}); run `lb "
             "events` to see whether a recent change removed a route"
         )
 
-    def _of_instance(self, reading: Reading) -> Iterator[Alarm]:
-        if _is_full(self._instance.config.node.data_dir):
+    def _instance_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+        if _is_disk_full(self._instance.config.node.data_dir):
             text = (
                 "the disk that holds node.data_dir is full; free some space, or recent changes "
                 "will be lost on restart"
             )
             yield Alarm("disk-full", text, "instance")
         access = self._instance.config.access_log.output
-        for path in (daemon_log.stale_file(), access * bool(reading.total("lb_access_log_stale"))):
+        for path in (
+            daemon_log.unreopenable_path(),
+            access * bool(reading.total("lb_access_log_stale")),
+        ):
             if path:
-                why = (
-                    _why_closed(path)
+                reason = (
+                    _describe_open_error(path)
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
                 yield Alarm(
-                    "log-stale", f"{why}; until then, lines go to the rotated file", "instance"
+                    "log-stale", f"{reason}; until then, lines go to the rotated file", "instance"
                 )
 
 
-def _of_group(group: GroupStanding) -> Iterator[Alarm]:
-    if (least := min(group.sync_times)) >= SLOW_S:
+def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if (least := min(cluster.sync_times)) >= SLOW_S:
         text = (
             f"each write to the cluster log takes over {least:.1f} s on this instance, which "
             "delays changes; check the disk, or choose another leader with `lb cluster "
             "transfer-leader`"
         )
         yield Alarm("disk-slow", text, "cluster")
-    if len({each.config_hash for each in group.members if each.config_hash}) > 1:
+    if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
         text = (
             "cluster members have different configs; see the CONFIG column of `lb cluster status`"
         )
         yield Alarm("configs-differ", text, "cluster")
 
 
-def _why_closed(path: str) -> str:
+def _describe_open_error(path: str) -> str:
     """Return why a log file cannot be opened and how to fix it, or "" if it can be."""
-    why = "" if path in ("off", *INHERITED) else why_closed(path)
-    return why and f"{path} cannot be opened: {why}, then send SIGUSR1 to lb"
+    reason = "" if path in ("off", *INHERITED) else diagnose_log_path(path)
+    return reason and f"{path} cannot be opened: {reason}, then send SIGUSR1 to lb"
 
 
-def _is_full(folder: str) -> bool:
+def _is_disk_full(directory: str) -> bool:
     try:
-        disk = os.statvfs(folder)
+        disk = os.statvfs(directory)
     except OSError:  # The code that uses the directory reports this error.
         return False
-    return disk.f_bavail * disk.f_frsize < ROOM_MIN or bool(disk.f_files and not disk.f_favail)
+    return disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN or bool(
+        disk.f_files and not disk.f_favail
+    )

@@ -8,89 +8,89 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from lb.admin.controller_api import Instance
+from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
-    flag,
-    host_name,
-    is_ours,
-    only,
-    read_object,
+    is_admin_host,
+    only_fields,
+    parse_value,
+    query_flag,
+    read_json_body,
     respond,
-    value_of,
+    strip_port,
 )
-from lb.admin.operations import PURGE, Need, Operation
+from lb.admin.operations import PURGE, Operation, Permission
 from lb.admin.problems import ApiProblem
-from lb.admin.writes import Writes, refuse
+from lb.admin.writes import WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
-from lb.http.routing import normal_pattern
+from lb.http.routing import normalise_pattern
 from lb.registry import Outcome, PurgeCache, Reply
-from lb.registry.purges import check_purge, in_words
+from lb.registry.purges import check_purge, format_purge
 
 log = logging.getLogger("lb.audit")
 
-WHAT: Final = ("tag", "host", "path", "route")
+PURGE_FIELDS: Final = ("tag", "host", "path", "route")
 
 
 class CacheHandlers:
     """Handlers for cache purges."""
 
-    def __init__(self, instance: Instance, writes: Writes) -> None:
+    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
         self._instance = instance
         self._writes = writes
 
     @Operation(
         "POST",
         "/v1/cache/purges",
-        Need.WRITE,
+        Permission.WRITE,
         "WriteResult",
         body="Purge",
-        takes="local note wait key",
+        params="local note wait key",
     )
     async def purge(self, request: web.Request) -> web.Response:
         """Purge the cached responses that match all of the given conditions."""
-        said = only(await read_object(request), *WHAT)
+        body = only_fields(await read_json_body(request), *PURGE_FIELDS)
         command = PurgeCache(
-            tags=tags_in(said.get("tag")),
-            host=value_of(HostPattern(), said["host"], "host") if "host" in said else "",
-            path=path_in(said["path"]) if "path" in said else "",
-            route=self._route(said["route"]) if "route" in said else "",
-            **self._writes.common(request),
+            tags=parse_tags(body.get("tag")),
+            host=parse_value(HostPattern(), body["host"], "host") if "host" in body else "",
+            path=parse_purge_path(body["path"]) if "path" in body else "",
+            route=self._validate_route(body["route"]) if "route" in body else "",
+            **self._writes.command_fields(request),
         )
-        if flag(request, "local"):
-            return await self._purge_here(command)
+        if query_flag(request, "local"):
+            return await self._purge_locally(command)
         return await self._writes.write(request, command)
 
-    @Operation(PURGE, "/{page}", Need.WRITE, "WriteResult")
-    async def purge_page(self, request: web.Request) -> web.Response:
+    @Operation(PURGE, "/{page}", Permission.WRITE, "WriteResult")
+    async def purge_url(self, request: web.Request) -> web.Response:
         """Purge the cached response for this URL; a trailing `.*` purges by path prefix."""
         path = request.rel_url.raw_path
         host = request.headers.get("Host", "")
-        ours = not host or is_ours(host, self._instance.config.admin.hosts)
-        plain = request.clone(rel_url="/")  # The query belongs to the cached URL.
+        is_admin = not host or is_admin_host(host, self._instance.config.admin.hosts)
+        bare = request.clone(rel_url="/")  # The query belongs to the cached URL.
         command = PurgeCache(
-            host="" if ours else value_of(HostPattern(), host_name(host), "host"),
-            path=path_in(path[:-2] if path.endswith(".*") else f"={path}"),
-            **self._writes.common(plain),
+            host="" if is_admin else parse_value(HostPattern(), strip_port(host), "host"),
+            path=parse_purge_path(path[:-2] if path.endswith(".*") else f"={path}"),
+            **self._writes.command_fields(bare),
         )
-        return await self._writes.write(plain, command)
+        return await self._writes.write(bare, command)
 
-    async def _purge_here(self, command: PurgeCache) -> web.Response:
+    async def _purge_locally(self, command: PurgeCache) -> web.Response:
         """Purge only this instance's workers. A worker that starts later has an empty cache."""
         instance, revision = self._instance, self._instance.store.registry.revision
         if refusal := check_purge(command):
-            refuse(Reply(Outcome.REFUSED, revision, refusal))
+            raise_if_refused(Reply(Outcome.REFUSED, revision, refusal))
         rest = command.host, command.path, command.route
         scopes = [(tag, *rest) for tag in command.tags or ("",)]
-        told = await instance.ask_workers("purge", scopes=scopes)
+        acks = await instance.query_workers("purge", scopes=scopes)
         log.info(
             "audit: cache purged on this instance only: %s; by %s",
-            in_words(command),
+            format_purge(command),
             command.by.token or command.by.source,
         )
-        workers = sum(each.up for each in instance.standing().workers)
-        return respond({"revision": revision, "routed": len(told) >= workers})
+        workers = sum(each.up for each in instance.status().workers)
+        return respond({"revision": revision, "routed": len(acks) >= workers})
 
-    def _route(self, name: object) -> str:
+    def _validate_route(self, name: object) -> str:
         """Validate a route name, because purging a misspelt route would silently do nothing."""
         routes = self._instance.config.route
         if isinstance(name, str) and name in routes:
@@ -104,21 +104,21 @@ class CacheHandlers:
         raise ApiProblem("not-found", f"the config has no route {str(name)[:80]}", hint)
 
 
-def tags_in(said: Any) -> tuple[str, ...]:
+def parse_tags(value: Any) -> tuple[str, ...]:
     """Parse a tag or a list of tags. Each may be comma-separated, as in a backend's header."""
-    tags = [said] if isinstance(said, str) else said or []
+    tags = [value] if isinstance(value, str) else value or []
     if not isinstance(tags, list) or not all(isinstance(each, str) for each in tags):
         raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
     return tuple(tag.strip() for each in tags for tag in each.split(","))
 
 
-def path_in(said: object) -> str:
+def parse_purge_path(value: object) -> str:
     """Parse a purge path and normalize it in the same way as route paths."""
-    text = value_of(PathPattern(), said, "path")
+    text = parse_value(PathPattern(), value, "path")
     if text[:1] == "~":
         hint = (
             'use "/shop/" for a prefix or "=/shop" for an exact path; for anything else, tag '
             "the responses and purge by tag"
         )
         raise ApiProblem("bad-request", "a purge path must not be a regular expression", hint)
-    return normal_pattern(text) or ""
+    return normalise_pattern(text) or ""

@@ -11,101 +11,111 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from lb.admin.controller_api import Instance
-from lb.admin.member_views import ask_members
-from lb.admin.middleware import respond, seconds_in, wall_time
-from lb.admin.operations import Need, Operation
+from lb.admin.controller_api import ControllerApi
+from lb.admin.member_views import query_members
+from lb.admin.middleware import parse_seconds, respond, wall_time
+from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
-from lb.admin.writes import Writes
-from lb.net.ip import unmapped_network
-from lb.registry import BlockClient, whole_plain
+from lb.admin.writes import WriteHandlers
+from lb.net.ip import unmap_ipv4_network
+from lb.registry import BlockClient, to_full_dict
 
-ASK_SECONDS_MAX: Final = 2.0
-SHOWN_MAX: Final = 100
-BLOCK_SECONDS: Final = 3_600.0  # Default duration of a block.
+PEER_TIMEOUT_S: Final = 2.0
+ROWS_MAX: Final = 100
+DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
 V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
 
 Plain = dict[str, Any]
 
 
-class Clients:
+class ClientHandlers:
     """The handler for `GET /v1/clients`, and the peer call behind it."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/clients", Need.READ, "Clients")
+    @Operation("GET", "/v1/clients", Permission.READ, "Clients")
     async def list(self, request: web.Request) -> web.Response:
         """List the busiest clients across all instances, and the blocked clients."""
-        said = await ask_members(self._instance, "clients", {}, ASK_SECONDS_MAX)
+        responses = await query_members(self._instance, "clients", {}, PEER_TIMEOUT_S)
         rows: dict[str, Plain] = {}
-        for answer in (await self.told(None, {}), *said.values()):
-            for each in answer.get("clients", ()):
-                row = rows.setdefault(each["client"], _row(each["client"]))
+        for response in (await self.on_peer_query(None, {}), *responses.values()):
+            for each in response.get("clients", ()):
+                row = rows.setdefault(each["client"], _empty_row(each["client"]))
                 row["requests_per_s"] += each["requests_per_s"]
                 row["failures_per_s"] += each["failures_per_s"]
                 row["connections"] += each["connections"]
         shown: dict[str, Plain] = {}
         for what in ("requests_per_s", "connections"):
-            most = nlargest(SHOWN_MAX, rows.values(), key=itemgetter(what))
-            shown |= {row["client"]: row for row in most}
+            top = nlargest(ROWS_MAX, rows.values(), key=itemgetter(what))
+            shown |= {row["client"]: row for row in top}
         now = wall_time()
         blocks = {
-            client: {"until": block.until, "changed": whole_plain(block.changed)}
+            client: {"until": block.until, "changed": to_full_dict(block.changed)}
             for client, block in self._instance.store.registry.blocks.items()
             if block.until > now
         }
         sizes = sorted({ip_network(each).prefixlen for each in blocks}, reverse=True)
         for client, row in shown.items():
-            around = _around(client, sizes)
-            row["blocked"] = next((blocks[each] for each in around if each in blocks), None)
+            networks = _enclosing_networks(client, sizes)
+            row["blocked"] = next((blocks[each] for each in networks if each in blocks), None)
         for client, block in blocks.items():
-            shown.setdefault(client, rows.get(client) or _row(client))["blocked"] = block
-        silent = sorted(name for name, answer in said.items() if "clients" not in answer)
-        return respond({"clients": list(shown.values()), "unreachable": silent})
+            shown.setdefault(client, rows.get(client) or _empty_row(client))["blocked"] = block
+        unreachable = sorted(
+            name for name, response in responses.items() if "clients" not in response
+        )
+        return respond({"clients": list(shown.values()), "unreachable": unreachable})
 
-    async def told(self, _: object, __: Plain) -> Plain:
+    async def on_peer_query(self, _: object, __: Plain) -> Plain:
         """Peer call: return this instance's busiest clients."""
-        return {"clients": await self._instance.ask_workers("clients")}
+        return {"clients": await self._instance.query_workers("clients")}
 
 
-class Blocks:
+class BlockHandlers:
     """Handlers that block and unblock clients."""
 
-    def __init__(self, writes: Writes) -> None:
+    def __init__(self, writes: WriteHandlers) -> None:
         self._writes = writes
 
     @Operation(
-        "PUT", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="for note wait key"
+        "PUT",
+        "/v1/clients/{client}/block",
+        Permission.WRITE,
+        "WriteResult",
+        params="for note wait key",
     )
     async def put(self, request: web.Request) -> web.Response:
         """Block a client temporarily: all instances return 403 for its requests."""
-        lasts = seconds_in(request.query.get("for"), "for")
-        if lasts == 0:
+        duration = parse_seconds(request.query.get("for"), "for")
+        if duration == 0:
             raise ApiProblem(
                 "bad-request",
                 "the duration of a block must be greater than zero",
                 "to unblock a client, use DELETE",
             )
-        return await self._write(request, lasts or BLOCK_SECONDS)
+        return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
 
     @Operation(
-        "DELETE", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="note wait key"
+        "DELETE",
+        "/v1/clients/{client}/block",
+        Permission.WRITE,
+        "WriteResult",
+        params="note wait key",
     )
     async def delete(self, request: web.Request) -> web.Response:
         """Unblock a client."""
-        return await self._write(request, 0.0)
+        return await self._propose_block(request, 0.0)
 
-    async def _write(self, request: web.Request, lasts: float) -> web.Response:
-        client = client_in(request.match_info["client"])
-        command = BlockClient(client=client, lasts=lasts, **self._writes.common(request))
+    async def _propose_block(self, request: web.Request, duration: float) -> web.Response:
+        client = parse_client(request.match_info["client"])
+        command = BlockClient(client=client, lasts=duration, **self._writes.command_fields(request))
         return await self._writes.write(request, command)
 
 
-def client_in(text: str) -> str:
+def parse_client(text: str) -> str:
     """Return the canonical form of an address or network. An IPv6 address becomes its /64."""
     try:
-        network = unmapped_network(ip_network(text, strict=False))
+        network = unmap_ipv4_network(ip_network(text, strict=False))
     except ValueError:
         hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
         raise ApiProblem(
@@ -119,24 +129,24 @@ def client_in(text: str) -> str:
         )
     if network.version == 6 and "/" not in text:
         network = network.supernet(new_prefix=V6_CLIENT_BITS)
-    return _spelled(network)
+    return _format_network(network)
 
 
-def _around(client: str, sizes: Sequence[int]) -> Iterator[str]:
+def _enclosing_networks(client: str, sizes: Sequence[int]) -> Iterator[str]:
     """Yield the canonical networks with these prefix lengths that contain `client`."""
     with suppress(ValueError):  # A Unix socket client has no IP address.
         network = ip_network(client)
         for bits in sizes:  # Trying every prefix length took 0.5 s for a page of clients.
             if bits <= network.prefixlen:
-                yield _spelled(network.supernet(new_prefix=bits))
+                yield _format_network(network.supernet(new_prefix=bits))
 
 
-def _spelled(network: IPv4Network | IPv6Network) -> str:
+def _format_network(network: IPv4Network | IPv6Network) -> str:
     """Format a network as a block key. A single IPv4 address has no `/32` suffix."""
     return str(network).removesuffix("/32") if network.version == 4 else str(network)
 
 
-def _row(client: str) -> Plain:
+def _empty_row(client: str) -> Plain:
     return {
         "client": client,
         "requests_per_s": 0.0,

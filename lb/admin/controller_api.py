@@ -1,8 +1,8 @@
 """
 The interface between the admin API and the controller.
 
-The controller implements `Instance`. The admin API reads from it afresh for each request and keeps
-no copy, so that a response does not mix current state with stale state.
+The controller implements `ControllerApi`. The admin API reads from it afresh for each request and
+keeps no copy, so that a response does not mix current state with stale state.
 """
 
 from __future__ import annotations
@@ -13,33 +13,33 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from lb.balance.outlier import Ejected
-from lb.cluster.operations import GroupOperations, Plain
-from lb.cluster.proposals import Store
+from lb.cluster.operations import ClusterOperations, Plain
+from lb.cluster.proposals import RegistryStore
 from lb.config.schema import Config
 from lb.health.overrides import Forced
-from lb.health.prober import Check
-from lb.ipc.config_snapshot import Edition
-from lb.ipc.endpoints import Barred, Resolved
-from lb.registry import BackendEntry, By, OfferRollout, Rollout
-from lb.support.gc_control import young_only
-from lb.telemetry.metrics import Reading
+from lb.health.prober import CheckStatus
+from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.endpoints import DeniedEndpoints, Resolved
+from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
+from lb.support.gc_control import gc_young_only
+from lb.telemetry.metrics import MetricsSnapshot
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerStanding:
-    """The status of a worker slot. `edition` is its active config snapshot, or 0 if none."""
+class WorkerStatus:
+    """The status of a worker slot. `snapshot` is its active config snapshot, or 0 if none."""
 
     slot: int
     pid: int
     up: bool
-    edition: int
+    snapshot: int
     restarts: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class InstanceFacts:
+class InstanceStatus:
     """
     The instance status in `/v1/status` that does not come from the registry or the metrics.
 
@@ -68,7 +68,7 @@ class InstanceFacts:
     error: str | None
     reloaded: float
     reloads: Mapping[str, int]
-    workers: Sequence[WorkerStanding]
+    workers: Sequence[WorkerStatus]
     config_hash: str
     stopping: bool = False
     certificates: Sequence[Mapping[str, Any]] = ()
@@ -76,56 +76,56 @@ class InstanceFacts:
     own_file_differs: bool | None = None
 
 
-class Rollouts(Protocol):
+class RolloutApi(Protocol):
     """The cluster-wide config rollout operations that the API needs; see `control.rollouts`."""
 
-    async def offer(self, command: OfferRollout) -> Rollout:
+    async def offer(self, command: ProposeRollout) -> Rollout:
         """
         Propose a config to all reachable instances, and return the rollout once it is decided.
         """
         ...
 
-    async def end(self, id_: int, how: str, by: By, key: str) -> Rollout:
+    async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
         """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
         ...
 
-    async def members(self, seconds: float = 0.0) -> dict[str, Plain]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, Plain]:
         """
         Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
         """
         ...
 
 
-class Instance(Protocol):
+class ControllerApi(Protocol):
     """The controller's state and operations, as used by the admin API."""
 
     @property
     def name(self) -> str: ...
 
     @property
-    def group(self) -> GroupOperations: ...
+    def cluster(self) -> ClusterOperations: ...
 
     @property
     def config(self) -> Config: ...
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> RegistryStore: ...
 
     @property
-    def rollouts(self) -> Rollouts: ...
+    def rollouts(self) -> RolloutApi: ...
 
     @property
-    def edition(self) -> Edition:
+    def snapshot(self) -> ConfigSnapshot:
         """The newest worker config snapshot, which the workers may not have applied yet."""
         ...
 
-    def edition_at(self, at: float) -> Edition:
+    def snapshot_at(self, at: float) -> ConfigSnapshot:
         """
         Return the snapshot that was active at Unix time `at`, or else the oldest retained one.
         """
         ...
 
-    async def ask_workers(self, question: str, **fields: Any) -> list[Plain]:
+    async def query_workers(self, question: str, **fields: Any) -> list[Plain]:
         """
         Send a query to all workers and return their combined results.
 
@@ -139,13 +139,13 @@ class Instance(Protocol):
         """
         ...
 
-    def standing(self) -> InstanceFacts: ...
+    def status(self) -> InstanceStatus: ...
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
         """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
         ...
 
-    def check(self, upstream: str, endpoint: str) -> Check | None:
+    def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:
         """Return the health check state for an endpoint ID, or None if it is not checked."""
         ...
 
@@ -163,15 +163,15 @@ class Instance(Protocol):
         """
         ...
 
-    def cut(self, upstream: str, key: str) -> None:
+    def abort_requests(self, upstream: str, key: str) -> None:
         """Make this instance's workers abort in-flight requests to a removed backend."""
         ...
 
-    def name_trouble(self, address: str) -> str | None:
+    def dns_problem(self, address: str) -> str | None:
         """Return why a host name's addresses are missing, stale or partly unused, or else None."""
         ...
 
-    def barred(self, upstream: str, backend: BackendEntry) -> Barred:
+    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> DeniedEndpoints:
         """
         Report endpoints that are unused because the API may not direct traffic to them.
         """
@@ -181,15 +181,17 @@ class Instance(Protocol):
         """Return the resolved endpoint addresses of each backend that has a host name."""
         ...
 
-    def reading(self) -> Reading:
-        """Return all workers' counters. There may be very many, so process them with `beside`."""
+    def read_counters(self) -> MetricsSnapshot:
+        """
+        Return all workers' counters. There may be very many, so process them with `with_counters`.
+        """
         ...
 
-    def unready(self) -> str:
+    def not_ready_reason(self) -> str:
         """Return why this instance is not ready for traffic, or "" if it is ready."""
         ...
 
-    def note_asked(self) -> None:
+    def record_ready_probe(self) -> None:
         """Record a readiness probe, so that a shutdown waits for `node.shutdown_delay`."""
         ...
 
@@ -202,7 +204,7 @@ class Instance(Protocol):
         ...
 
     async def reload(
-        self, by: By, *, dry_run: bool, force: bool, undo: bool = False
+        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False
     ) -> Mapping[str, Any]:
         """
         Reload the config and return the JSON data for the API response.
@@ -215,7 +217,7 @@ class Instance(Protocol):
         """
         ...
 
-    async def sync(self, by: By, *, dry_run: bool) -> Mapping[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool) -> Mapping[str, Any]:
         """Reset the registry's last-applied config to this instance's file (`lb config sync`)."""
         ...
 
@@ -233,7 +235,7 @@ class Instance(Protocol):
         ...
 
 
-async def beside(work: Callable[[Reading], T], instance: Instance) -> T:
+async def with_counters(work: Callable[[MetricsSnapshot], T], instance: ControllerApi) -> T:
     """
     Run `work` on the current counters in a thread.
 
@@ -241,15 +243,15 @@ async def beside(work: Callable[[Reading], T], instance: Instance) -> T:
     cluster and its leases. `work` may read instance state that is replaced rather than mutated.
     That does not hold for the cluster status, so read it before the call.
     """
-    counters = instance.reading()
-    return await aside(lambda: work(counters.anew()))
+    counters = instance.read_counters()
+    return await run_in_thread(lambda: work(counters.new_snapshot()))
 
 
-async def aside(work: Callable[[], T]) -> T:
-    """Run slow work in a thread, like `beside` but without counters."""
+async def run_in_thread(work: Callable[[], T]) -> T:
+    """Run slow work in a thread, like `with_counters` but without counters."""
 
-    def done() -> T:
-        with young_only():
+    def run() -> T:
+        with gc_young_only():
             return work()
 
-    return await asyncio.to_thread(done)
+    return await asyncio.to_thread(run)

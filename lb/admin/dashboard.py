@@ -9,14 +9,14 @@ from importlib import resources
 
 from aiohttp import web
 
-from lb.admin.operations import FILES, Need, Operation
+from lb.admin.operations import FILES, Operation, Permission
 from lb.admin.problems import ApiProblem
 
 SCRIPTS = (
     *("app", "actions", "alarms", "changes", "charts", "clients", "events", "group", "page"),
     *("requests", "session", "traffic", "upstreams"),
 )
-TYPES = {
+CONTENT_TYPES = {
     "index.html": "text/html",
     **{f"{name}.js": "text/javascript" for name in SCRIPTS},
     "app.css": "text/css",
@@ -25,51 +25,55 @@ TYPES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class StaticAsset:
     """One static file, ready to send."""
 
     content_type: str
-    plain: bytes
-    packed: bytes
+    body: bytes
+    gzipped: bytes
     etag: str
 
 
-def load_pages() -> dict[str, Page]:
+def load_assets() -> dict[str, StaticAsset]:
     """Load the dashboard's files from `web/`, keyed by file name."""
-    pages = {}
-    for name, content_type in TYPES.items():
-        plain = resources.files(__name__.rpartition(".")[0]).joinpath("web", name).read_bytes()
-        etag = sha256(plain).hexdigest()[:16]
-        pages[name] = Page(content_type, plain, gzip.compress(plain, mtime=0), etag)
-    return pages
+    assets = {}
+    for name, content_type in CONTENT_TYPES.items():
+        body = resources.files(__name__.rpartition(".")[0]).joinpath("web", name).read_bytes()
+        etag = sha256(body).hexdigest()[:16]
+        assets[name] = StaticAsset(content_type, body, gzip.compress(body, mtime=0), etag)
+    return assets
 
 
 class Dashboard:
     """Handlers for the dashboard page and its assets."""
 
     def __init__(self) -> None:
-        self._pages = load_pages()
+        self._assets = load_assets()
 
-    @Operation("GET", "/", Need.NOTHING, "", media="text/html")
+    @Operation("GET", "/", Permission.NOTHING, "", media="text/html")
     async def get(self, request: web.Request) -> web.Response:
         """Get the dashboard page."""
-        return await self.file(request)
+        return await self.get_file(request)
 
-    @Operation("GET", FILES, Need.NOTHING, "", media="text/html")
-    async def file(self, request: web.Request) -> web.Response:
+    @Operation("GET", FILES, Permission.NOTHING, "", media="text/html")
+    async def get_file(self, request: web.Request) -> web.Response:
         """Get a static file of the dashboard."""
-        page = self._pages.get(request.match_info.get("file", "index.html"))
-        if page is None:
+        asset = self._assets.get(request.match_info.get("file", "index.html"))
+        if asset is None:
             raise ApiProblem(
                 "not-found", f"the path {request.path} does not exist", "see /openapi.json"
             )
-        headers = {"ETag": f'"{page.etag}"', "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
-        if page.etag in request.headers.get("If-None-Match", ""):
+        headers = {
+            "ETag": f'"{asset.etag}"',
+            "Cache-Control": "no-cache",
+            "Vary": "Accept-Encoding",
+        }
+        if asset.etag in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)
-        body = page.plain
+        body = asset.body
         if "gzip" in request.headers.get("Accept-Encoding", ""):
-            body = page.packed
+            body = asset.gzipped
             headers["Content-Encoding"] = "gzip"
         return web.Response(
-            body=body, headers=headers, content_type=page.content_type, charset="utf-8"
+            body=body, headers=headers, content_type=asset.content_type, charset="utf-8"
         )

@@ -26,12 +26,12 @@ from typing import Any, Final
 import orjson
 from aiohttp import web
 
-from lb.admin.controller_api import Instance
-from lb.admin.middleware import HEADERS, wall_time
-from lb.admin.operations import EVENTS, Need, Operation
+from lb.admin.controller_api import ControllerApi
+from lb.admin.middleware import SECURITY_HEADERS, wall_time
+from lb.admin.operations import EVENTS, Operation, Permission
 from lb.admin.problems import ApiProblem
-from lb.admin.reads import confirm
-from lb.cluster.state_machine import Applied
+from lb.admin.reads import linearize_read
+from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
     BackendChange,
     BlockClient,
@@ -41,24 +41,24 @@ from lb.registry import (
     PurgeCache,
     Registry,
     SetSplit,
-    about_rollout,
-    whole_plain,
+    affected_rollout,
+    to_full_dict,
 )
 from lb.renames import public_name
 
 HISTORY_REVISIONS_MAX: Final = 10_000
-HISTORY_SECONDS_MAX: Final = 600.0
+HISTORY_AGE_MAX_S: Final = 600.0
 HISTORY_BYTES_MAX: Final = 4 << 20
 WATCHERS_MAX: Final = 512
 # A stream is closed as slow if more than this accumulates while one write to it is blocked.
-BEHIND_EVENTS_MAX: Final = 1_000
-BEHIND_BYTES_MAX: Final = 4 << 20
-WRITE_SECONDS_MAX: Final = 30.0
+LAG_EVENTS_MAX: Final = 1_000
+LAG_BYTES_MAX: Final = 4 << 20
+WRITE_TIMEOUT_S: Final = 30.0
 WRITE_BYTES: Final = 64 << 10  # Maximum size of one write, unless a single event is larger.
-CLOSE_SECONDS_MAX: Final = 1.0  # For sending a stream's final event.
-BOOKMARK_SECONDS: Final = 10.0
-LOOK_SECONDS: Final = 0.5
-LEADER_LOST_SECONDS: Final = 3.0  # Three election timeouts.
+CLOSE_TIMEOUT_S: Final = 1.0  # For sending a stream's final event.
+BOOKMARK_S: Final = 10.0
+TICK_S: Final = 0.5
+LEADER_LOST_S: Final = 3.0  # Three election timeouts.
 RETRY_MS: Final = 1_000  # The browser's reconnection delay.
 REVISION_DIGITS_MAX: Final = 18
 
@@ -83,35 +83,35 @@ class EventLog:
     def __init__(self, registry: Registry, now: Callable[[], float]) -> None:
         self.id = registry.id
         self.compacted = self.newest = registry.revision
-        self.bytes_taken = 0  # Running total, including discarded events.
+        self.total_bytes = 0  # Running total, including discarded events.
         self._now = now
         self._events: deque[RevisionFrame] = deque()
         self._bytes = 0
 
-    def take(self, applied: Applied) -> bool:
+    def append(self, applied: AppliedEntry) -> bool:
         """Append an applied entry. Return False for a duplicate, as when the log is replayed."""
         registry = applied.registry
         revision = registry.revision
         if registry.id == self.id and revision <= self.newest:
             return False
         if registry.id != self.id or revision != self.newest + 1:
-            self._restart(registry.id, revision - 1)
-        event = RevisionFrame(revision, frame_of(applied), self._now())
+            self._reset(registry.id, revision - 1)
+        event = RevisionFrame(revision, encode_revision(applied), self._now())
         self._events.append(event)
         self.newest = revision
-        self.bytes_taken += len(event.frame)
+        self.total_bytes += len(event.frame)
         self._bytes += len(event.frame)
         self.trim()
         return True
 
-    def follow(self, registry: Registry) -> bool:
+    def catch_up(self, registry: Registry) -> bool:
         """Catch up with a registry that was replaced as a whole. Return True if that left a gap."""
         if registry.id == self.id and registry.revision <= self.newest:
             return False
-        self._restart(registry.id, registry.revision)
+        self._reset(registry.id, registry.revision)
         return True
 
-    def after(self, revision: int) -> Sequence[RevisionFrame]:
+    def events_after(self, revision: int) -> Sequence[RevisionFrame]:
         """
         Return the next batch of events after `revision`, which must be in [compacted, newest].
         """
@@ -128,7 +128,7 @@ class EventLog:
 
     def trim(self) -> None:
         """Discard the oldest events until the age, count and size limits are met."""
-        too_old = self._now() - HISTORY_SECONDS_MAX
+        too_old = self._now() - HISTORY_AGE_MAX_S
         while self._events and (
             len(self._events) > HISTORY_REVISIONS_MAX
             or self._bytes > HISTORY_BYTES_MAX
@@ -138,7 +138,7 @@ class EventLog:
             self._bytes -= len(gone.frame)
             self.compacted = gone.revision
 
-    def _restart(self, id_: str, revision: int) -> None:
+    def _reset(self, id_: str, revision: int) -> None:
         self._events.clear()
         self._bytes = 0
         self.id = id_
@@ -149,37 +149,34 @@ class EventStream:
     """The state of one client's stream. All revisions up to `sent` have been sent."""
 
     def __init__(
-        self, log: EventLog, sent: int, still_let_in: Callable[[], bool] = lambda: True
+        self, log: EventLog, sent: int, is_authorized: Callable[[], bool] = lambda: True
     ) -> None:
         self.sent = sent
-        self.still_let_in = still_let_in
+        self.is_authorized = is_authorized
         self.id = log.id
-        self.end = ""  # The reason for closing; empty while open.
+        self.close_reason = ""  # The reason for closing; empty while open.
         self.wake = asyncio.Event()
         self._log = log
-        self._waits_since: tuple[int, int] | None = None
-        self._patience: asyncio.Timeout | None = None
+        self._blocked_at: tuple[int, int] | None = None
+        self._timeout: asyncio.Timeout | None = None
 
     def close(self, reason: str) -> None:
         """End the stream immediately. Only the final event with the reason is still sent."""
-        self.end = self.end or reason
+        self.close_reason = self.close_reason or reason
         self.wake.set()
-        if self._patience is not None and not self._patience.expired():
-            self._patience.reschedule(asyncio.get_running_loop().time())
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time())
 
-    def news(self) -> None:
+    def notify(self) -> None:
         """Wake the stream for new events, or close it if it has fallen too far behind."""
         self.wake.set()
-        if self._waits_since is not None:
-            newest, taken = self._waits_since
+        if self._blocked_at is not None:
+            newest, taken = self._blocked_at
             log = self._log
-            if (
-                log.newest - newest > BEHIND_EVENTS_MAX
-                or log.bytes_taken - taken > BEHIND_BYTES_MAX
-            ):
+            if log.newest - newest > LAG_EVENTS_MAX or log.total_bytes - taken > LAG_BYTES_MAX:
                 self.close("slow")
 
-    def missed(self) -> str:
+    def gap_reason(self) -> str:
         """Return why the stream cannot continue from its position, or "" if it can."""
         if self.id != self._log.id:
             return "reset"
@@ -187,17 +184,17 @@ class EventStream:
 
     async def send(self, response: web.StreamResponse, data: bytes) -> None:
         """Write `data`, and close the stream as slow if the write times out."""
-        self._waits_since = self._log.newest, self._log.bytes_taken
+        self._blocked_at = self._log.newest, self._log.total_bytes
         try:
-            async with asyncio.timeout(WRITE_SECONDS_MAX) as self._patience:
+            async with asyncio.timeout(WRITE_TIMEOUT_S) as self._timeout:
                 await response.write(data)
         except TimeoutError:
             self.close("slow")
         finally:
-            self._patience = self._waits_since = None
+            self._timeout = self._blocked_at = None
 
 
-DETAILS = {
+CLOSE_DETAILS = {
     "slow": "the client is reading events too slowly",
     "compacted": (
         "this event stream fell behind, and the next events are no longer retained: "
@@ -215,22 +212,22 @@ DETAILS = {
 }
 
 
-class Events:
+class EventHandlers:
     """The handler for `GET /v1/events`, which also maintains the history and the open streams."""
 
     def __init__(
-        self, instance: Instance, still_let_in: Callable[[web.Request], bool] = lambda _: True
+        self, instance: ControllerApi, is_authorized: Callable[[web.Request], bool] = lambda _: True
     ) -> None:
         self._instance = instance
-        self._still_let_in = still_let_in
+        self._is_authorized = is_authorized
         self._log = EventLog(instance.store.registry, monotonic)  # Earlier revisions are compacted.
         self.watchers: set[EventStream] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._led_at = monotonic()
+        self._leader_seen_at = monotonic()
 
     def start(self) -> None:
         """Start the periodic checks of the history and the open streams."""
-        self._look()
+        self._tick()
 
     def stop(self) -> None:
         """Close all streams with the reason "stopping"."""
@@ -239,14 +236,16 @@ class Events:
         for watcher in self.watchers:
             watcher.close("stopping")
 
-    def take(self, news: Sequence[Applied]) -> None:
-        """Record applied entries that created a revision; see `Group.subscribe_applied`."""
-        taken = [self._log.take(applied) for applied in news]
+    def on_applied(self, entries: Sequence[AppliedEntry]) -> None:
+        """Record applied entries that created a revision; see `ClusterMember.subscribe_applied`."""
+        taken = [self._log.append(applied) for applied in entries]
         if any(taken):
             for watcher in self.watchers:
-                watcher.news()
+                watcher.notify()
 
-    @Operation("GET", "/v1/events", Need.READ, "Event", media=EVENTS, takes="from last_event")
+    @Operation(
+        "GET", "/v1/events", Permission.READ, "Event", media=EVENTS, params="from last_event"
+    )
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
         if len(self.watchers) >= WATCHERS_MAX:
@@ -255,18 +254,18 @@ class Events:
                 f"the limit of {WATCHERS_MAX} open event streams is reached",
                 "try again later",
             )
-        wanted = first_wanted(request)
+        start = start_revision(request)
         self._require_leader()
         await self._catch_up()
         log = self._log
-        if wanted is None:
-            wanted = log.newest + 1
-        elif wanted > log.newest + 1:
+        if start is None:
+            start = log.newest + 1
+        elif start > log.newest + 1:
             # A resuming client may be ahead of this instance, so catch up with the leader first.
-            await confirm(self._instance)
+            await linearize_read(self._instance)
             await self._catch_up()
-        self._require_history(wanted)
-        watcher = EventStream(log, wanted - 1, partial(self._still_let_in, request))
+        self._require_history(start)
+        watcher = EventStream(log, start - 1, partial(self._is_authorized, request))
         self.watchers.add(watcher)
         try:
             return await self._stream(request, watcher)
@@ -275,82 +274,86 @@ class Events:
 
     async def _stream(self, request: web.Request, watcher: EventStream) -> web.StreamResponse:
         response = web.StreamResponse(
-            headers={**HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+            headers={
+                **SECURITY_HEADERS,
+                "Content-Type": "text/event-stream",
+                "X-Accel-Buffering": "no",
+            }
         )
         try:
             await response.prepare(request)
-            await watcher.send(response, self._created(watcher))
-            while not watcher.end:
-                await self._turn(response, watcher)
-            await self._finish(request, response, watcher)
+            await watcher.send(response, self._created_event(watcher))
+            while not watcher.close_reason:
+                await self._send_next(response, watcher)
+            await self._send_closed(request, response, watcher)
         except ConnectionError:
             watcher.close("gone")  # The client disconnected, which is how most streams end.
         return response
 
-    async def _turn(self, response: web.StreamResponse, watcher: EventStream) -> None:
+    async def _send_next(self, response: web.StreamResponse, watcher: EventStream) -> None:
         """Send pending events. If there are none, wait for some, or send a bookmark on timeout."""
         watcher.wake.clear()
-        if reason := watcher.missed():
+        if reason := watcher.gap_reason():
             watcher.close(reason)
             return
-        if events := self._log.after(watcher.sent):
+        if events := self._log.events_after(watcher.sent):
             # Advance first: a write that is cancelled while blocked has already queued its data.
             watcher.sent = events[-1].revision
             await watcher.send(response, b"".join(event.frame for event in events))
             return
         try:
-            async with asyncio.timeout(BOOKMARK_SECONDS):
+            async with asyncio.timeout(BOOKMARK_S):
                 await watcher.wake.wait()
         except TimeoutError:
             bookmark = {"revision": watcher.sent}
-            await watcher.send(response, frame("bookmark", bookmark, watcher.sent))
+            await watcher.send(response, encode_sse("bookmark", bookmark, watcher.sent))
 
-    async def _finish(
+    async def _send_closed(
         self, request: web.Request, response: web.StreamResponse, watcher: EventStream
     ) -> None:
-        plain = {
-            "reason": watcher.end,
-            "detail": DETAILS[watcher.end],
+        data = {
+            "reason": watcher.close_reason,
+            "detail": CLOSE_DETAILS[watcher.close_reason],
             "revision": watcher.sent,
             "resume": watcher.sent + 1,
         }
         try:
-            async with asyncio.timeout(CLOSE_SECONDS_MAX):
-                await response.write(frame("closed", plain, watcher.sent))
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await response.write(encode_sse("closed", data, watcher.sent))
                 await response.write_eof()
         except TimeoutError:
             if request.transport is not None:
                 request.transport.abort()
 
-    def _created(self, watcher: EventStream) -> bytes:
-        plain = {"revision": self._log.newest, "from": watcher.sent + 1}
-        return b"retry: %d\n" % RETRY_MS + frame("created", plain)
+    def _created_event(self, watcher: EventStream) -> bytes:
+        data = {"revision": self._log.newest, "from": watcher.sent + 1}
+        return b"retry: %d\n" % RETRY_MS + encode_sse("created", data)
 
     # Checking the requested revision against the history
 
     async def _catch_up(self) -> None:
         """Bring the event log up to the revision that registry readers currently see."""
-        seen = self._instance.store.registry
+        registry = self._instance.store.registry
         await asyncio.sleep(0)  # Applied entries are delivered by the next loop iteration.
-        self._follow(seen)
+        self._sync_log(registry)
 
-    def _follow(self, seen: Registry) -> None:
-        if self._log.follow(seen):
+    def _sync_log(self, registry: Registry) -> None:
+        if self._log.catch_up(registry):
             for watcher in self.watchers:
-                watcher.news()
+                watcher.notify()
 
-    def _require_history(self, wanted: int) -> None:
+    def _require_history(self, start: int) -> None:
         log = self._log
-        if log.compacted < wanted <= log.newest + 1:
+        if log.compacted < start <= log.newest + 1:
             return
-        if wanted <= log.compacted:
+        if start <= log.compacted:
             detail = (
-                f"revision {wanted} has been compacted; the oldest available revision is "
+                f"revision {start} has been compacted; the oldest available revision is "
                 f"{log.compacted + 1}"
             )
         else:
             detail = (
-                f"revision {wanted} does not exist yet; the cluster state is at revision "
+                f"revision {start} does not exist yet; the cluster state is at revision "
                 f"{log.newest}"
             )
         raise ApiProblem(
@@ -364,42 +367,42 @@ class Events:
 
     # Periodic checks and leader loss
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = loop.call_later(TICK_S, self._tick)
         self._log.trim()
-        loop.call_soon(self._follow, self._instance.store.registry)
-        if self._leader_lost():
+        loop.call_soon(self._sync_log, self._instance.store.registry)
+        if self._is_leader_lost():
             for watcher in self.watchers:
                 watcher.close("no-leader")
         for watcher in self.watchers:
-            if not watcher.still_let_in():
+            if not watcher.is_authorized():
                 watcher.close("unauthorized")
 
-    def _leader_lost(self) -> bool:
+    def _is_leader_lost(self) -> bool:
         now = monotonic()
-        if self._instance.group.standing().leader:
-            self._led_at = now
-        return now - self._led_at > LEADER_LOST_SECONDS
+        if self._instance.cluster.status().leader:
+            self._leader_seen_at = now
+        return now - self._leader_seen_at > LEADER_LOST_S
 
     def _require_leader(self) -> None:
-        if self._leader_lost():
+        if self._is_leader_lost():
             raise ApiProblem(
-                "no-quorum", DETAILS["no-leader"], "use another instance, or try again later"
+                "no-quorum", CLOSE_DETAILS["no-leader"], "use another instance, or try again later"
             )
 
 
-def first_wanted(request: web.Request) -> int | None:
+def start_revision(request: web.Request) -> int | None:
     """Return the first requested revision, or None for future events only."""
     last = request.headers.get("Last-Event-ID")
     if last is not None:  # Takes precedence: a reconnecting browser repeats its original query.
-        return _revision(last, "Last-Event-ID") + 1
+        return _parse_revision(last, "Last-Event-ID") + 1
     if "from" not in request.query:
         return None
-    return max(_revision(request.query["from"], "from"), 1)
+    return max(_parse_revision(request.query["from"], "from"), 1)
 
 
-def _revision(text: str, name: str) -> int:
+def _parse_revision(text: str, name: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= REVISION_DIGITS_MAX:
         return int(text)
     raise ApiProblem(
@@ -410,76 +413,76 @@ def _revision(text: str, name: str) -> int:
 # Event encoding
 
 
-def frame(kind: str, plain: dict[str, Any], revision: int | None = None) -> bytes:
+def encode_sse(kind: str, data: dict[str, Any], revision: int | None = None) -> bytes:
     """Encode a server-sent event. Without `revision`, the client's last event ID is unchanged."""
     id_ = b"" if revision is None else b"id: %d\n" % revision
-    return b"event: %s\n%sdata: %s\n\n" % (kind.encode(), id_, orjson.dumps(plain))
+    return b"event: %s\n%sdata: %s\n\n" % (kind.encode(), id_, orjson.dumps(data))
 
 
-def frame_of(applied: Applied) -> bytes:
+def encode_revision(applied: AppliedEntry) -> bytes:
     """Encode one revision. The event has no type, so that browsers call `onmessage`."""
-    data = orjson.dumps(as_plain(applied))
-    return b"id: %d\ndata: %s\n\n" % (applied.registry.revision, data)
+    payload = orjson.dumps(event_dict(applied))
+    return b"id: %d\ndata: %s\n\n" % (applied.registry.revision, payload)
 
 
-def as_plain(applied: Applied) -> dict[str, Any]:
+def event_dict(applied: AppliedEntry) -> dict[str, Any]:
     """Describe an applied entry as JSON data. `by` is None if the author is unknown."""
     registry, command = applied.registry, applied.command
-    plain: dict[str, Any] = {"revision": registry.revision}
+    data: dict[str, Any] = {"revision": registry.revision}
     if command is None:
-        return plain | {
+        return data | {
             "at": applied.at or wall_time(),
-            "by": None if applied.by is None else whole_plain(applied.by),
+            "by": None if applied.by is None else to_full_dict(applied.by),
             "kind": f"member-{applied.member_change}",
             "upstream": "",
             "member": applied.member,
             "changes": [],
         }
     changes = applied.reply.changes if applied.reply is not None else ()
-    plain |= {
+    data |= {
         "at": command.at,
-        "by": whole_plain(command.by),
+        "by": to_full_dict(command.by),
         "kind": command.kind,
         "upstream": command.upstream,
-        "changes": [_change(registry, command, change) for change in changes],
+        "changes": [_change_dict(registry, command, change) for change in changes],
     }
     if applied.reply is not None and applied.reply.locks:
-        plain["locks"] = [_lock(name, lock) for name, lock in applied.reply.locks.items()]
+        data["locks"] = [_lock_dict(name, lock) for name, lock in applied.reply.locks.items()]
     if isinstance(command, SetSplit):
-        plain |= {"route": command.route, "shares": dict(command.shares)}
+        data |= {"route": command.route, "shares": dict(command.shares)}
     if isinstance(command, BlockClient):
         until = command.at + command.lasts if command.lasts else None
-        plain |= {"client": command.client, "until": until}
+        data |= {"client": command.client, "until": until}
     if isinstance(command, PurgeCache):
-        said = {"tag": list(command.tags), "host": command.host, "path": command.path}
-        plain["purged"] = {**said, "route": command.route}
+        scope = {"tag": list(command.tags), "host": command.host, "path": command.path}
+        data["purged"] = {**scope, "route": command.route}
     if isinstance(command, MoveMember) and (member := registry.members.get(command.member)):
-        plain["member"] = member.name
-    if rollout := about_rollout(command, registry):
-        plain["rollout"] = {
+        data["member"] = member.name
+    if rollout := affected_rollout(command, registry):
+        data["rollout"] = {
             "id": rollout.id,
             "name": rollout.name,
             "state": public_name(rollout.stage),
         }
-    return plain
+    return data
 
 
-def _lock(name: str, lock: Lock | None) -> dict[str, Any]:
+def _lock_dict(name: str, lock: Lock | None) -> dict[str, Any]:
     if lock is None:
         return {"name": name, "owner": None, "token": None}
     return {"name": name, "owner": lock.holder.owner, "token": lock.token}
 
 
-def _change(registry: Registry, command: Command, change: BackendChange) -> dict[str, Any]:
+def _change_dict(registry: Registry, command: Command, change: BackendChange) -> dict[str, Any]:
     """Describe a backend change, including the new state so that clients need not fetch it."""
     name = change.upstream or command.upstream
-    plain: dict[str, Any] = {"upstream": name, "key": change.key, "what": change.what}
+    data: dict[str, Any] = {"upstream": name, "key": change.key, "what": change.what}
     upstream = registry.upstreams.get(name)
     entry = None if upstream is None else upstream.backends.get(change.key)
     if change.what == "changed":
-        plain["fields"] = list(change.fields)
+        data["fields"] = list(change.fields)
     if entry is not None and change.what != "removed":
-        now = whole_plain(entry)
+        now = to_full_dict(entry)
         del now["changed"]  # The event itself names the author.
-        plain["backend"] = now
-    return plain
+        data["backend"] = now
+    return data

@@ -9,14 +9,14 @@ from typing import Final
 FAILURES: Final = "lb_failures_total"
 LABELS: Final = ("upstream", "backend", "method", "code", "outcome")
 KINDS_MAX: Final = 3  # Maximum number of failure kinds listed.
-PLACES_MAX: Final = 3  # Maximum number of backends listed per kind.
+BACKENDS_MAX: Final = 3  # Maximum number of backends listed per kind.
 STALE: Final = "backend_stale"
 
-Place = tuple[str, str]  # (upstream, backend key)
+BackendKey = tuple[str, str]  # (upstream, backend key)
 
 
-def in_words(
-    failures: Mapping[tuple[str, ...], float], requests: int, tries: Mapping[Place, int]
+def format_failures(
+    failures: Mapping[tuple[str, ...], float], requests: int, attempts: Mapping[BackendKey, int]
 ) -> str:
     """
     Return the summary line, or "" if no request failed.
@@ -24,31 +24,33 @@ def in_words(
     Args:
         failures: Failure counts, keyed by the values of `LABELS`.
         requests: The total number of requests in the same period.
-        tries: The number of attempts sent to each backend.
+        attempts: The number of attempts sent to each backend.
     """
-    kinds: defaultdict[str, Counter[Place]] = defaultdict(Counter)
+    kinds: defaultdict[str, Counter[BackendKey]] = defaultdict(Counter)
     stale: Counter[str] = Counter()
-    for (upstream, key, method, code, end), count in failures.items():
-        kinds[f"returned {code}" if end == "ok" else end][upstream, key] += int(count)
-        if end == STALE:
+    for (upstream, key, method, code, outcome), count in failures.items():
+        kinds[f"returned {code}" if outcome == "ok" else outcome][upstream, key] += int(count)
+        if outcome == STALE:
             stale[method] += int(count)
     if not kinds:
         return ""
-    total = sum((places for places in kinds.values()), Counter[Place]())
-    names = _names(total)
+    total = sum((backends for backends in kinds.values()), Counter[BackendKey]())
+    names = _display_names(total)
     worst = sorted(kinds, key=lambda kind: -kinds[kind].total())
     shared = len(total) == 1 and all(key for _, key in total)
-    told = []
+    parts = []
     for kind in worst[:KINDS_MAX]:
-        at = "" if shared else _at(kinds[kind], names, tries)
-        told.append(f"{kinds[kind].total()} {kind}{at}")
+        at = "" if shared else _format_locations(kinds[kind], names, attempts)
+        parts.append(f"{kinds[kind].total()} {kind}{at}")
     if more := sum(kinds[kind].total() for kind in worst[KINDS_MAX:]):
-        told.append(f"{more} other")
+        parts.append(f"{more} other")
     line = f"{total.total()} of {max(requests, total.total())} recent requests failed: "
-    line += ", ".join(told) + (f", all{_at(total, names, tries)}" if shared else "")
+    line += ", ".join(parts) + (
+        f", all{_format_locations(total, names, attempts)}" if shared else ""
+    )
     if stale:
         methods = ", ".join(f"{count} {method}" for method, count in stale.most_common())
-        who = " and ".join(names[place] for place, _ in kinds[STALE].most_common(PLACES_MAX))
+        who = " and ".join(names[backend] for backend, _ in kinds[STALE].most_common(BACKENDS_MAX))
         line += (
             f"; {who} closed an idle keep-alive connection instead of responding ({methods}): see "
             "keepalive.idle_max"
@@ -56,25 +58,31 @@ def in_words(
     return line
 
 
-def _names(places: Mapping[Place, int]) -> dict[Place, str]:
+def _display_names(backends: Mapping[BackendKey, int]) -> dict[BackendKey, str]:
     """Return each backend's display name, prefixed with its upstream if there are several."""
-    several = len({upstream for upstream, _ in places}) > 1
+    several = len({upstream for upstream, _ in backends}) > 1
     return {
         (upstream, key): f"{upstream}/{key}" if several and key else key or upstream
-        for upstream, key in places
+        for upstream, key in backends
     }
 
 
-def _at(places: Counter[Place], names: Mapping[Place, str], tries: Mapping[Place, int]) -> str:
+def _format_locations(
+    backends: Counter[BackendKey],
+    names: Mapping[BackendKey, str],
+    attempts: Mapping[BackendKey, int],
+) -> str:
     """Return " at ..." listing the backends, or the upstream if no backend was tried."""
-    told = []
-    for place, count in places.most_common(PLACES_MAX):
-        if place[1]:
-            told.append(f"{names[place]} ({count} of its {max(count, tries.get(place, 0))})")
-        elif place[0]:
-            told.append(f"upstream {place[0]}")
-    if not told:
+    parts = []
+    for backend, count in backends.most_common(BACKENDS_MAX):
+        if backend[1]:
+            parts.append(
+                f"{names[backend]} ({count} of its {max(count, attempts.get(backend, 0))})"
+            )
+        elif backend[0]:
+            parts.append(f"upstream {backend[0]}")
+    if not parts:
         return ""
-    if (more := len(places) - PLACES_MAX) > 0:
-        told.append(f"{more} more")
-    return f" at {' and '.join(told)}"
+    if (more := len(backends) - BACKENDS_MAX) > 0:
+        parts.append(f"{more} more")
+    return f" at {' and '.join(parts)}"

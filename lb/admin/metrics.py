@@ -14,153 +14,153 @@ from typing import get_args
 from aiohttp import web
 
 from lb import __version__
-from lb.admin.alarms import ALARMS, Alarms
-from lb.admin.backend_status import look_at
-from lb.admin.controller_api import Instance, InstanceFacts, beside
+from lb.admin.alarms import ALARMS, AlarmMonitor
+from lb.admin.backend_status import backend_status
+from lb.admin.controller_api import ControllerApi, InstanceStatus, with_counters
 from lb.admin.middleware import respond
-from lb.admin.operations import Need, Operation
-from lb.admin.reads import entry_of
-from lb.cluster.status import GroupStanding, Role
+from lb.admin.operations import Operation, Permission
+from lb.admin.reads import upstream_entry
+from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.telemetry.exposition import (
     OPENMETRICS,
-    Shown,
-    exposition,
-    family,
-    label_text,
+    RenderedFamily,
+    format_labels,
+    make_family,
+    render_metrics,
     standard_metrics,
     wants_openmetrics,
     worker_metrics,
 )
-from lb.telemetry.metrics import Reading
+from lb.telemetry.metrics import MetricsSnapshot
 
 ON_DISK = ("same", "changed", "invalid", "unknown")  # `FileWatcher` states, without the detail.
 
 
-def gauges(instance: Instance, group: GroupStanding) -> Iterator[Shown]:
-    """Yield the controller's metric families, except those of `backend_gauges`."""
-    standing = instance.standing()
+def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Iterator[RenderedFamily]:
+    """Yield the controller's metric families, except those of `backend_metrics`."""
+    status = instance.status()
     yield from standard_metrics(__version__)
-    yield from _of_config(standing)
-    yield from _of_workers(standing)
-    yield from _of_certificates(standing)
-    yield from _of_group(group)
+    yield from _config_metrics(status)
+    yield from _worker_metrics(status)
+    yield from _certificate_metrics(status)
+    yield from _cluster_metrics(cluster)
 
 
-def backend_gauges(instance: Instance) -> Iterator[Shown]:
+def backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     """Yield the per-backend metric families, which may cover thousands of backends."""
-    yield from _of_backends(instance)
+    yield from _backend_metrics(instance)
 
 
-def _of_config(standing: InstanceFacts) -> Iterator[Shown]:
-    on_disk = standing.on_disk.partition(":")[0]
-    yield family("lb_config_generation", [({}, standing.generation)])
-    yield family("lb_config_last_reload_success", [({}, standing.error is None)])
-    yield family("lb_config_last_reload_timestamp_seconds", [({}, standing.reloaded)])
-    yield family(
+def _config_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
+    on_disk = status.on_disk.partition(":")[0]
+    yield make_family("lb_config_generation", [({}, status.generation)])
+    yield make_family("lb_config_last_reload_success", [({}, status.error is None)])
+    yield make_family("lb_config_last_reload_timestamp_seconds", [({}, status.reloaded)])
+    yield make_family(
         "lb_config_reloads_total",
-        [({"result": result}, count) for result, count in standing.reloads.items()],
+        [({"result": result}, count) for result, count in status.reloads.items()],
     )
-    yield family(
+    yield make_family(
         "lb_config_on_disk",
         [({"state": state}, state == on_disk) for state in ON_DISK],
     )
 
 
-def _of_workers(standing: InstanceFacts) -> Iterator[Shown]:
-    workers = standing.workers
-    yield family("lb_worker_up", [({"worker": str(each.slot)}, each.up) for each in workers])
-    yield family(
+def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
+    workers = status.workers
+    yield make_family("lb_worker_up", [({"worker": str(each.slot)}, each.up) for each in workers])
+    yield make_family(
         "lb_worker_restarts_total",
         [({"worker": str(each.slot)}, each.restarts) for each in workers],
     )
     yield from worker_metrics({str(each.slot): each.pid for each in workers if each.up})
 
 
-def _of_certificates(standing: InstanceFacts) -> Iterator[Shown]:
-    ends: dict[tuple[str, str], tuple[float, float]] = {}  # Values are (expiry time, lifetime).
+def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
+    expiries: dict[tuple[str, str], tuple[float, float]] = {}  # Values are (expiry time, lifetime).
     refused: dict[tuple[str, str], bool] = {}
-    for each in standing.certificates:
+    for each in status.certificates:
         names = ",".join(each["names"] or [each["cert"].rpartition("/")[2]])
         for user in each["used_by"]:
             kind, _, name = user.partition(".")
             key = (name if kind == "listener" else "", names)
             if each["expires"] is not None:
                 end = each["expires"], each["expires"] - each["starts"]
-                ends[key] = min(end, ends.get(key, end))
+                expiries[key] = min(end, expiries.get(key, end))
             refused[key] = refused.get(key, False) or each["error"] is not None
     for number, name in enumerate(
         ("lb_tls_cert_expiry_timestamp_seconds", "lb_tls_cert_lifetime_seconds")
     ):
-        yield family(
+        yield make_family(
             name,
-            [({"listener": key[0], "names": key[1]}, end[number]) for key, end in ends.items()],
+            [({"listener": key[0], "names": key[1]}, end[number]) for key, end in expiries.items()],
         )
-    yield family(
+    yield make_family(
         "lb_tls_cert_error",
         [({"listener": key[0], "names": key[1]}, value) for key, value in refused.items()],
     )
 
 
-def _of_group(standing: GroupStanding) -> Iterator[Shown]:
-    yield family(
-        "lb_cluster_role", [({"role": role}, role == standing.role) for role in get_args(Role)]
+def _cluster_metrics(status: ClusterStatus) -> Iterator[RenderedFamily]:
+    yield make_family(
+        "lb_cluster_role", [({"role": role}, role == status.role) for role in get_args(Role)]
     )
-    yield family("lb_cluster_quorum", [({}, standing.quorum)])
-    yield family("lb_cluster_term", [({}, standing.term)])
-    yield family("lb_cluster_commit_index", [({}, standing.commit)])
-    yield family("lb_cluster_applied_index", [({}, standing.applied)])
-    yield family("lb_cluster_leader_changes_total", [({}, standing.leader_changes)])
-    yield family("lb_cluster_append_seconds", [({}, standing.sync_times[-1])])
-    yield family(
+    yield make_family("lb_cluster_quorum", [({}, status.quorum)])
+    yield make_family("lb_cluster_term", [({}, status.term)])
+    yield make_family("lb_cluster_commit_index", [({}, status.commit)])
+    yield make_family("lb_cluster_applied_index", [({}, status.applied)])
+    yield make_family("lb_cluster_leader_changes_total", [({}, status.leader_changes)])
+    yield make_family("lb_cluster_append_seconds", [({}, status.sync_times[-1])])
+    yield make_family(
         "lb_cluster_member_lag_entries",
-        [({"member": each.name}, each.lag) for each in standing.members if each.lag is not None],
+        [({"member": each.name}, each.lag) for each in status.members if each.lag is not None],
     )
-    yield family(
+    yield make_family(
         "lb_cluster_member_last_contact_seconds",
         [
             ({"member": each.name}, each.last_contact_ms / 1000)
-            for each in standing.members
+            for each in status.members
             if each.last_contact_ms is not None
         ],
     )
-    yield family("lb_registry_age_seconds", [({}, standing.age_s)])
+    yield make_family("lb_registry_age_seconds", [({}, status.age_s)])
 
 
-def _of_backends(instance: Instance) -> Iterator[Shown]:
+def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     """Yield backend metrics. For speed, this makes one pass and builds labels as strings."""
     names = "up", "ejected", "weight", "state", "health"
     found: dict[str, list[tuple[str, float]]] = {name: [] for name in names}
     checks: list[tuple[str, float]] = []
-    took: list[tuple[str, float]] = []
+    durations: list[tuple[str, float]] = []
     for upstream in instance.config.upstream:  # The registry may hold many unconfigured upstreams.
-        for key, backend in entry_of(instance, upstream).backends.items():
-            labels = label_text((("backend", key), ("upstream", upstream)))
+        for key, backend in upstream_entry(instance, upstream).backends.items():
+            labels = format_labels((("backend", key), ("upstream", upstream)))
             first, rest = labels.rsplit(",upstream=", 1)
-            seen = look_at(instance, upstream, backend)
-            found["up"].append((labels, seen.usable))
-            found["ejected"].append((labels, seen.ejected))
+            status = backend_status(instance, upstream, backend)
+            found["up"].append((labels, status.usable))
+            found["ejected"].append((labels, status.ejected))
             found["weight"].append((labels, backend.weight))
             found["state"] += [
                 (f'{first},state="{each.value}",upstream={rest}', backend.state is each)
                 for each in State
             ]
             found["health"] += [
-                (f'{first},health="{each.value}",upstream={rest}', seen.health == each.value)
+                (f'{first},health="{each.value}",upstream={rest}', status.health == each.value)
                 for each in REPORTED_HEALTHS
             ]
-            if seen.last is not None:
-                counts = ("ok", seen.passed), ("failed", seen.failed)
+            if status.last_check is not None:
+                counts = ("ok", status.passed), ("failed", status.failed)
                 checks += [
                     (f'{first},result="{result}",upstream={rest}', count)
                     for result, count in counts
                 ]
-                took.append((labels, float(seen.last["ms"]) / 1000))
+                durations.append((labels, float(status.last_check["ms"]) / 1000))
     for name, samples in found.items():
-        yield family(f"lb_backend_{name}", samples)
-    yield family("lb_health_checks_total", checks)
-    yield family("lb_health_check_seconds", took)
-    yield family(
+        yield make_family(f"lb_backend_{name}", samples)
+    yield make_family("lb_health_checks_total", checks)
+    yield make_family("lb_health_check_seconds", durations)
+    yield make_family(
         "lb_backend_forced",
         [
             ({"upstream": upstream, "backend": key, "to": to}, 1)
@@ -170,53 +170,59 @@ def _of_backends(instance: Instance) -> Iterator[Shown]:
     )
 
 
-class Probes:
+class ProbeHandlers:
     """The probe and metrics handlers. They are the only ones served on `admin.probe_address`."""
 
-    def __init__(self, instance: Instance, alarms: Alarms) -> None:
+    def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
         self._instance = instance
         self._alarms = alarms
         # Scrapes in progress, keyed by whether they use the OpenMetrics format.
-        self._under_way: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}
+        self._scrapes: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}
 
-    @Operation("GET", "/livez", Need.ANY)
-    async def live(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/livez", Permission.ANY)
+    async def livez(self, request: web.Request) -> web.Response:
         """Check that the process is alive (liveness probe)."""
         return respond({"live": True})
 
-    @Operation("GET", "/readyz", Need.ANY)
-    async def ready(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/readyz", Permission.ANY)
+    async def readyz(self, request: web.Request) -> web.Response:
         """Check that this instance is ready for traffic (readiness probe)."""
-        self._instance.note_asked()
-        unready = self._instance.unready()
+        self._instance.record_ready_probe()
+        unready = self._instance.not_ready_reason()
         if unready:
             return respond({"ready": False, "reason": unready}, 503)
         return respond({"ready": True})
 
-    def _shown(self, group: GroupStanding, reading: Reading) -> Iterator[Shown]:
-        now = {each.alarm for each in self._alarms.of(group, reading)}
-        yield family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
+    def _alarm_metrics(
+        self, cluster: ClusterStatus, reading: MetricsSnapshot
+    ) -> Iterator[RenderedFamily]:
+        now = {each.alarm for each in self._alarms.active(cluster, reading)}
+        yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
 
-    @Operation("GET", "/metrics", Need.READ, "", media="text/plain")
+    @Operation("GET", "/metrics", Permission.READ, "", media="text/plain")
     async def metrics(self, request: web.Request) -> web.Response:
         """Get metrics in the Prometheus text format."""
-        wanted = wants_openmetrics(request.headers.get("Accept", ""))
-        making = self._under_way.get(wanted)
+        openmetrics = wants_openmetrics(request.headers.get("Accept", ""))
+        task = self._scrapes.get(openmetrics)
         if (
-            making is None
+            task is None
         ):  # Concurrent scrapes share one task, because `admin.probe_address` is unauthenticated.
-            making = asyncio.get_running_loop().create_task(self._made(OPENMETRICS * wanted))
-            self._under_way[wanted] = making
-            making.add_done_callback(lambda _: self._under_way.pop(wanted))
-        text, content_type = await asyncio.shield(making)
+            task = asyncio.get_running_loop().create_task(
+                self._render_metrics(OPENMETRICS * openmetrics)
+            )
+            self._scrapes[openmetrics] = task
+            task.add_done_callback(lambda _: self._scrapes.pop(openmetrics))
+        text, content_type = await asyncio.shield(task)
         return web.Response(body=text, headers={"Content-Type": content_type})
 
-    async def _made(self, accept: str) -> tuple[bytes, str]:
+    async def _render_metrics(self, accept: str) -> tuple[bytes, str]:
         instance = self._instance
-        group = instance.group.standing()
+        cluster = instance.cluster.status()
 
-        def written(reading: Reading) -> tuple[bytes, str]:
-            own = chain(gauges(instance, group), self._shown(group, reading))
-            return exposition(reading, chain(own, backend_gauges(instance)), accept)
+        def render(reading: MetricsSnapshot) -> tuple[bytes, str]:
+            own = chain(
+                controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading)
+            )
+            return render_metrics(reading, chain(own, backend_metrics(instance)), accept)
 
-        return await beside(written, instance)
+        return await with_counters(render, instance)

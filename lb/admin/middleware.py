@@ -24,18 +24,18 @@ from aiohttp import web
 from pydantic_core import PydanticCustomError
 
 from lb.admin.operations import PURGE
-from lb.admin.problems import KINDS, ApiProblem
+from lb.admin.problems import PROBLEM_KINDS, ApiProblem
 from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
 from lb.config.diagnostics import ConfigErrors
-from lb.config.value_types import Duration, Kind
+from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
-from lb.http.routing import host_fits
-from lb.renames import API_PARAMETERS, new_api_path, public_name, renamed
+from lb.http.routing import host_matches
+from lb.renames import API_PARAMETERS, new_api_path, public_name, rename_message
 
 BODY_BYTES_MAX = 1024 * 1024
-BODY_SECONDS_MAX = 10.0
+BODY_TIMEOUT_S = 10.0
 
-HEADERS = {
+SECURITY_HEADERS = {
     "Server": "accord-lb",
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
@@ -44,14 +44,14 @@ HEADERS = {
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'",
 }
 
-BY_STATUS = {
+HEADERS_BY_STATUS = {
     401: {"WWW-Authenticate": 'Bearer realm="accord"'},
     429: {"Retry-After": "60"},
     503: {"Retry-After": "1"},
 }
 
 # Headers that proxies add, in addition to any that start with X-Forwarded.
-PROXY_FIELDS = frozenset(
+PROXY_HEADERS = frozenset(
     {
         "via",
         "forwarded",
@@ -73,9 +73,9 @@ log = logging.getLogger("lb.admin")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-def respond(plain: Any, status: int = 200, **headers: str) -> web.Response:
+def respond(data: Any, status: int = 200, **headers: str) -> web.Response:
     """Return a JSON response. Underscores in header names become hyphens."""
-    return respond_text(orjson.dumps(plain).decode(), status, headers)
+    return respond_text(orjson.dumps(data).decode(), status, headers)
 
 
 def respond_text(text: str, status: int, headers: Mapping[str, str]) -> web.Response:
@@ -94,41 +94,41 @@ def idempotency_key(request: web.Request) -> str:
     return request.headers.get("Idempotency-Key") or secrets.token_hex(16)
 
 
-def as_response(problem: ApiProblem) -> web.Response:
+def problem_response(problem: ApiProblem) -> web.Response:
     """Convert a problem to an `application/problem+json` response."""
-    text = json.dumps(problem.as_plain(), separators=(",", ":"), ensure_ascii=False)
+    text = json.dumps(problem.to_dict(), separators=(",", ":"), ensure_ascii=False)
     return web.Response(
         body=text.encode(errors="replace"),  # The text may quote a header with invalid UTF-8.
         status=problem.status,
-        headers=BY_STATUS.get(problem.status, {}),
+        headers=HEADERS_BY_STATUS.get(problem.status, {}),
         content_type="application/problem+json",
         charset="utf-8",
     )
 
 
 @web.middleware
-async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
     try:
-        refuse_old_parameters(request)
+        reject_old_parameters(request)
         response = await handler(request)
     except web.HTTPException as error:
-        response = as_response(_of_http(error, request))
+        response = problem_response(_http_error_problem(error, request))
         if response.status == 405 and "Allow" in error.headers:
             response.headers["Allow"] = error.headers["Allow"]
     except AccordError as error:
-        response = as_response(as_problem(error))
+        response = problem_response(as_problem(error))
     # Catch everything else here, so that a bug still produces a response.
     except Exception:
         log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
-        response = as_response(
+        response = problem_response(
             ApiProblem(
                 "internal-error",
                 f"{request.method} {request.path} failed because of a bug in Accord",
                 "the traceback is in the daemon's log; please report it",
             )
         )
-    for name, value in HEADERS.items():
+    for name, value in SECURITY_HEADERS.items():
         response.headers.setdefault(name, value)
     return response
 
@@ -139,8 +139,8 @@ def as_problem(error: AccordError) -> ApiProblem:
         case ApiProblem():
             return error
         case ConfigErrors():
-            plain = error.as_plain()
-            return ApiProblem("config-invalid", error.message, error.hint, **plain)
+            data = error.to_dict()
+            return ApiProblem("config-invalid", error.message, error.hint, **data)
         case NoQuorum():
             return ApiProblem("no-quorum", error.message, error.hint)
         case NotStored():
@@ -153,21 +153,23 @@ def as_problem(error: AccordError) -> ApiProblem:
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
             code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
-            return ApiProblem(code if code in KINDS else "not-applied", error.message, error.hint)
+            return ApiProblem(
+                code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint
+            )
 
 
-def guard(hosts: Callable[[], Collection[str]]) -> Any:
+def browser_guard(hosts: Callable[[], Collection[str]]) -> Any:
     """Return the middleware that checks Host, Origin and Content-Type on TCP requests."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.method == PURGE:  # Host names the cached site, so reject any browser Origin.
             check_origin(request.headers.get("Origin"), "")
-        elif not by_unix_socket(request):
+        elif not is_unix_socket(request):
             check_host(request.headers.get("Host", ""), hosts())
             check_origin(request.headers.get("Origin"), request.headers["Host"])
             if request.body_exists and request.method not in ("GET", "HEAD"):
-                check_type(request.headers.get("Content-Type", ""))
+                check_content_type(request.headers.get("Content-Type", ""))
         return await handler(request)
 
     return check
@@ -175,7 +177,7 @@ def guard(hosts: Callable[[], Collection[str]]) -> Any:
 
 def check_host(host: str, allowed: Collection[str]) -> None:
     """Reject a Host that is not an IP literal, `localhost` or in `admin.hosts`."""
-    if is_ours(host, allowed):
+    if is_admin_host(host, allowed):
         return
     raise ApiProblem(
         "host-not-allowed",
@@ -184,10 +186,10 @@ def check_host(host: str, allowed: Collection[str]) -> None:
     )
 
 
-def is_ours(host: str, allowed: Collection[str]) -> bool:
+def is_admin_host(host: str, allowed: Collection[str]) -> bool:
     """Return whether a Host header refers to the admin API rather than to some other site."""
-    name = host_name(host)
-    return name == "localhost" or any(host_fits(each, name) for each in allowed) or _is_ip(name)
+    name = strip_port(host)
+    return name == "localhost" or any(host_matches(each, name) for each in allowed) or _is_ip(name)
 
 
 def check_origin(origin: str | None, host: str) -> None:
@@ -204,7 +206,7 @@ def check_origin(origin: str | None, host: str) -> None:
     )
 
 
-def check_type(content_type: str) -> None:
+def check_content_type(content_type: str) -> None:
     """Reject a body that is not declared as JSON."""
     if content_type.partition(";")[0].strip().lower() != "application/json":
         raise ApiProblem(
@@ -216,14 +218,14 @@ def check_type(content_type: str) -> None:
         )
 
 
-def host_name(host: str) -> str:
+def strip_port(host: str) -> str:
     """Return a Host without its port, and an IPv6 address without its brackets, in lower case."""
     if host.startswith("["):
         return host[1:].partition("]")[0].lower()
     return host.partition(":")[0].lower()
 
 
-async def read_object(
+async def read_json_body(
     request: web.Request, bytes_max: int = 0, what: str = "the request body", seconds: float = 0.0
 ) -> dict[str, Any]:
     """
@@ -232,12 +234,12 @@ async def read_object(
     Args:
         bytes_max: The size limit, or 0 for `BODY_BYTES_MAX`.
         what: What to call the body in error messages.
-        seconds: The read timeout, or 0 for `BODY_SECONDS_MAX`.
+        seconds: The read timeout, or 0 for `BODY_TIMEOUT_S`.
 
     Raises:
         ApiProblem: The body is too large, too slow, incomplete or not a JSON object.
     """
-    seconds = seconds or BODY_SECONDS_MAX
+    seconds = seconds or BODY_TIMEOUT_S
     source = request.clone(client_max_size=bytes_max) if bytes_max else request
     try:
         # Skip the timer in the common case that the body arrived with the headers.
@@ -257,15 +259,15 @@ async def read_object(
     if not body:
         return {}
     try:
-        plain = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
+        data = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
     except orjson.JSONDecodeError as error:
         raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
-    if not isinstance(plain, dict):
+    if not isinstance(data, dict):
         raise ApiProblem("bad-request", "the body must be a JSON object")
-    return plain
+    return data
 
 
-def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
+def only_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
     """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
     for name in body:
         if name not in names:
@@ -276,22 +278,22 @@ def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
     return body
 
 
-def value_of(kind: Kind, value: object, name: str = "") -> Any:
+def parse_value(kind: ValueType, value: object, name: str = "") -> Any:
     """Parse a value in config file syntax, or raise a `bad-request` problem."""
     try:
-        return kind.read(value)
+        return kind.parse(value)
     except PydanticCustomError as error:
         hint = str((error.context or {}).get("hint", ""))
-        said = f"{name}: {error.message()}" if name else error.message()
-        raise ApiProblem("bad-request", said, hint) from None
+        detail = f"{name}: {error.message()}" if name else error.message()
+        raise ApiProblem("bad-request", detail, hint) from None
 
 
-def seconds_in(value: object, name: str) -> float | None:
+def parse_seconds(value: object, name: str) -> float | None:
     """Parse an optional duration from a body or a query, in seconds."""
-    return None if value is None else float(value_of(Duration(), value, name))
+    return None if value is None else float(parse_value(Duration(), value, name))
 
 
-def flag(request: web.Request, name: str) -> bool:
+def query_flag(request: web.Request, name: str) -> bool:
     """Return whether a query parameter is set: bare, `1`, `true` or `yes`."""
     value = request.query.get(name)
     if value is None or value in ("0", "false", "no"):
@@ -303,15 +305,15 @@ def flag(request: web.Request, name: str) -> bool:
     )
 
 
-def came_by_proxy(request: web.Request) -> bool:
+def is_proxied(request: web.Request) -> bool:
     """Return whether the request has a proxy header. A proxy that adds none is not detected."""
     return any(
-        name in PROXY_FIELDS or name.startswith("x-forwarded")
+        name in PROXY_HEADERS or name.startswith("x-forwarded")
         for name in (key.lower().replace("_", "-") for key in request.headers)
     )
 
 
-def by_unix_socket(request: web.Request) -> bool:
+def is_unix_socket(request: web.Request) -> bool:
     """Return whether the request arrived on a Unix socket, which file permissions protect."""
     if request.transport is None:
         return False
@@ -328,17 +330,17 @@ def _is_ip(name: str) -> bool:
     return True
 
 
-def refuse_old_parameters(request: web.Request) -> None:
+def reject_old_parameters(request: web.Request) -> None:
     """Reject a renamed query parameter, because ignoring it would change what the request does."""
     if request.method != PURGE:  # The query of a PURGE request belongs to the cached page.
         for old, new in API_PARAMETERS.items():
             if old in request.query:
-                raise ApiProblem("bad-request", renamed(f"?{old}", f"?{new}"), f"use ?{new}")
+                raise ApiProblem("bad-request", rename_message(f"?{old}", f"?{new}"), f"use ?{new}")
 
 
-def _of_http(error: web.HTTPException, request: web.Request) -> ApiProblem:
+def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiProblem:
     if error.status in (404, 405) and (new := new_api_path(request.path)):
-        return ApiProblem("not-found", renamed(request.path, new), f"use {new}")
+        return ApiProblem("not-found", rename_message(request.path, new), f"use {new}")
     match error.status:
         case 404:
             return ApiProblem(

@@ -22,12 +22,12 @@ UPSTREAM: Final = "/v1/upstreams/{upstream}"
 BACKEND: Final = UPSTREAM + "/backends/{backend}"
 FILES: Final = "/{file}"  # The dashboard's static files.
 PURGE: Final = "PURGE"  # A non-standard method that applications commonly send to HTTP caches.
-READ: Final = "consistent view"  # Parameters common to registry reads and, below, writes.
-WRITE: Final = "force note wait if_match key"
+READ_PARAMS: Final = "consistent view"  # Parameters common to registry reads and, below, writes.
+WRITE_PARAMS: Final = "force note wait if_match key"
 EVENTS: Final = "text/event-stream"
 
 
-class Need(StrEnum):
+class Permission(StrEnum):
     """The permission that an operation requires."""
 
     NOTHING = "nothing"  # No authentication, for the login page.
@@ -39,30 +39,32 @@ class Need(StrEnum):
 
 
 # The permissions of each role. `register` is outside the hierarchy and has no read access.
-COVERS: Final[dict[str, frozenset[Need]]] = {
-    "read": frozenset({Need.NOTHING, Need.ANY, Need.READ}),
-    "register": frozenset({Need.NOTHING, Need.ANY, Need.REGISTER}),
-    "write": frozenset({Need.NOTHING, Need.ANY, Need.READ, Need.REGISTER, Need.WRITE}),
-    "admin": frozenset(Need),
+ROLE_PERMISSIONS: Final[dict[str, frozenset[Permission]]] = {
+    "read": frozenset({Permission.NOTHING, Permission.ANY, Permission.READ}),
+    "register": frozenset({Permission.NOTHING, Permission.ANY, Permission.REGISTER}),
+    "write": frozenset(
+        {Permission.NOTHING, Permission.ANY, Permission.READ, Permission.REGISTER, Permission.WRITE}
+    ),
+    "admin": frozenset(Permission),
 }
 
 
-def allows(role: str, need: Need) -> bool:
+def role_allows(role: str, permission: Permission) -> bool:
     """Return whether a role has a permission. `registration` restricts register tokens further."""
-    return need in COVERS[role]
+    return permission in ROLE_PERMISSIONS[role]
 
 
-class Purged(web.RouteDef):
+class PurgeRoute(web.RouteDef):
     """The catch-all PURGE route. Other methods still get 404, not 405, for unknown paths."""
 
     def register(self, router: web.UrlDispatcher) -> list[web.AbstractRoute]:
         """Add this route to `router`."""
-        resource = _Purged(self.path)
+        resource = _PurgeResource(self.path)
         router.register_resource(resource)
         return [resource.add_route(self.method, self.handler)]
 
 
-class _Purged(web.DynamicResource):
+class _PurgeResource(web.DynamicResource):
     async def resolve(
         self, request: web.Request
     ) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
@@ -74,18 +76,18 @@ class Operation:
     """
     One HTTP method on one path, used as a decorator on its handler.
 
-    `answers` and `body` name schemas in `openapi_shapes`. `takes` is a space-separated list of keys
-    of `openapi.PARAMETERS`.
+    `response` and `body` name schemas in `openapi_shapes`. `params` is a space-separated list of
+    keys of `openapi.PARAMETERS`.
     """
 
     method: str
     path: str
-    need: Need
-    answers: str = "Object"
+    permission: Permission
+    response: str = "Object"
     _: KW_ONLY
     body: str = ""
     body_required: bool = True
-    takes: str = ""
+    params: str = ""
     statuses: str = "200"
     media: str = "application/json"
     summary: str = field(default="", init=False)
@@ -103,28 +105,28 @@ class Operation:
         """Return the aiohttp route. Backend addresses and client networks may contain slashes."""
         path = self.path.replace("{backend}", "{backend:.+}").replace("{client}", "{client:.+}")
         if self.method == PURGE:
-            return Purged(PURGE, path.replace("{page}", "{page:.*}"), handler, {})
+            return PurgeRoute(PURGE, path.replace("{page}", "{page:.*}"), handler, {})
         if self.method == "GET":
             return web.get(path, handler, allow_head=self.media != EVENTS)
         return web.route(self.method, path, handler)
 
 
-# Complete only after all handler modules are imported; see `server.operations`.
+# Complete only after all handler modules are imported; see `server.all_operations`.
 OPERATIONS: Final[dict[tuple[str, str], Operation]] = {}
 
 
-def routes(*parts: object) -> Iterator[web.RouteDef]:
+def collect_routes(*parts: object) -> Iterator[web.RouteDef]:
     """Return the routes for all handlers of these objects, with fixed paths before patterns."""
     found = [
-        (row, getattr(part, name))
+        (op, getattr(part, name))
         for part in parts
         for name, method in vars(type(part)).items()
-        if (row := getattr(method, "operation", None))
+        if (op := getattr(method, "operation", None))
     ]
-    return (row.route(handler) for row, handler in sorted(found, key=lambda each: each[0].path))
+    return (op.route(handler) for op, handler in sorted(found, key=lambda each: each[0].path))
 
 
-def need_of(handler: object) -> Need:
+def required_permission(handler: object) -> Permission:
     """Return the permission that a handler requires. An undeclared handler requires ADMIN."""
-    row = getattr(handler, "operation", None)
-    return row.need if isinstance(row, Operation) else Need.ADMIN
+    op = getattr(handler, "operation", None)
+    return op.permission if isinstance(op, Operation) else Permission.ADMIN

@@ -17,253 +17,279 @@ from typing import Any, Final, NamedTuple
 import orjson
 from aiohttp import web
 
-from lb.admin.alarms import Alarms
-from lb.admin.backend_status import Seen, look_at
-from lb.admin.cluster import group_as_plain
-from lb.admin.controller_api import Instance, beside
-from lb.admin.member_views import ask_members
+from lb.admin.alarms import AlarmMonitor
+from lb.admin.backend_status import BackendStatus, backend_status
+from lb.admin.cluster import cluster_status_dict
+from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.member_views import query_members
 from lb.admin.middleware import respond, respond_text
-from lb.admin.operations import Need, Operation
+from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     Views,
-    entry_of,
-    known_upstream,
-    leaving,
-    standing_as_plain,
+    draining_removed,
+    require_upstream,
+    status_dict,
+    upstream_entry,
     upstream_names,
 )
-from lb.admin.recent_stats import TROUBLED_MAX, Recent
-from lb.admin.traffic import History, Moment, Span, classes_of, traffic_in
-from lb.cluster.status import GroupStanding
+from lb.admin.recent_stats import PROBLEMS_MAX, RecentStats
+from lb.admin.traffic import (
+    CounterSample,
+    SampleInterval,
+    TrafficHistory,
+    rates_by_status_class,
+    traffic_rates,
+)
+from lb.cluster.status import ClusterStatus
 from lb.registry import BackendEntry, UpstreamEntry
-from lb.telemetry.metrics import Reading
+from lb.telemetry.metrics import MetricsSnapshot
 
-FRESH_SECONDS: Final = 0.9  # Clients poll once per second.
-WORK_SHARE: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
+FRESH_S: Final = 0.9  # Clients poll once per second.
+BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
 # While the state keeps changing, a response that takes longer than this to build may use half of
 # the time.
-LONG_S: Final = 0.25
-ANSWERS_MAX: Final = 16
-ROWS: Final = 400  # Default number of backends per response.
+SLOW_BUILD_S: Final = 0.25
+CACHED_MAX: Final = 16
+DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
-VIEW_SECONDS_MAX: Final = 2.0
+VIEW_TIMEOUT_S: Final = 2.0
 
 Plain = dict[str, Any]
 
-Make = Callable[[GroupStanding, Reading], Any]  # Builds a response; runs in a thread.
+Builder = Callable[[ClusterStatus, MetricsSnapshot], Any]  # Builds a response; runs in a thread.
 
 
-class Wanted(NamedTuple):
+class BackendFilter(NamedTuple):
     """A backend filter: the upstream ("" for all), a search string and a row limit."""
 
     upstream: str = ""
     find: str = ""
-    rows: int = ROWS
+    rows: int = DEFAULT_ROWS
 
 
-class CachedAnswer:
+class CachedResponse:
     """
     A shared response that is queued, being built or complete. `at` is monotonic time.
 
-    `of` is the version of the state that it was built from; a change makes it stale. A queued
+    `version` is the version of the state that it was built from; a change makes it stale. A queued
     response is never stale, because it reads the state only when its build starts.
     """
 
     def __init__(self) -> None:
         self.at = 0.0
-        self.of: object = None
-        self.made: asyncio.Task[Any]
-        self.took = 0.0
+        self.version: object = None
+        self.task: asyncio.Task[Any]
+        self.build_s = 0.0
 
-    def begins(self, now: float, of: object) -> None:
-        self.at, self.of = now, of
+    def mark_started(self, now: float, version: object) -> None:
+        self.at, self.version = now, version
 
-    def serves(self, now: float, of: object) -> bool:
-        """Return whether this response can be reused at time `now` for state version `of`."""
-        if not self.made.done():
-            return not self.at or self.of == of
+    def is_fresh(self, now: float, version: object) -> bool:
+        """Return whether this response can be reused at time `now` for state version `version`."""
+        if not self.task.done():
+            return not self.at or self.version == version
         age = now - self.at
-        if self.of == of:
-            return age < max(FRESH_SECONDS, self.took / WORK_SHARE)
+        if self.version == version:
+            return age < max(FRESH_S, self.build_s / BUILD_FRACTION)
         # Even under constant change, leave the event loop at least half of the time.
-        return self.took > LONG_S and age < 2 * self.took
+        return self.build_s > SLOW_BUILD_S and age < 2 * self.build_s
 
 
-class Overview:
+class OverviewHandlers:
     """Handlers for `/v1/overview` and `/v1/traffic`."""
 
     def __init__(
-        self, instance: Instance, recent: Recent, history: History, alarms: Alarms
+        self,
+        instance: ControllerApi,
+        recent: RecentStats,
+        history: TrafficHistory,
+        alarms: AlarmMonitor,
     ) -> None:
         self._instance = instance
         self._recent = recent
         self._history = history
         self._alarms = alarms
-        self._answers: dict[Wanted | None, CachedAnswer] = {}  # The key None is the summary.
+        self._cache: dict[BackendFilter | None, CachedResponse] = {}  # The key None is the summary.
         # Builds run one at a time to keep the event loop responsive. Summaries have their own lock,
         # because other members wait for them.
-        self._turns = asyncio.Lock(), asyncio.Lock()
-        self._last: list[Moment] = []  # The two latest samples, as baselines for rates.
+        self._locks = asyncio.Lock(), asyncio.Lock()
+        self._last: list[CounterSample] = []  # The two latest samples, as baselines for rates.
 
-    @Operation("GET", "/v1/overview", Need.READ, "Overview", takes="upstream find limit view")
+    @Operation(
+        "GET", "/v1/overview", Permission.READ, "Overview", params="upstream find limit view"
+    )
     async def get(self, request: web.Request) -> web.Response:
         """Get the data for the dashboard, refreshed once per second; rates are per second."""
         if request.query.get("view") == "cluster":
-            return respond({"members": await self._members()})
+            return respond({"members": await self._member_summaries()})
         if "view" in request.query:
             detail = f'"{request.query["view"]}" is not a valid value for ?view'
             raise ApiProblem("bad-request", detail, "use ?view=cluster")
-        wanted = _wanted(request)
+        wanted = _parse_filter(request)
         if wanted.upstream:
-            known_upstream(self._instance, wanted.upstream)
-        text = await self._shared(wanted, partial(self._written, wanted))
+            require_upstream(self._instance, wanted.upstream)
+        text = await self._get_cached(wanted, partial(self._render_overview, wanted))
         return respond_text(text, 200, {})
 
-    @Operation("GET", "/v1/traffic", Need.READ, "Traffic")
+    @Operation("GET", "/v1/traffic", Permission.READ, "Traffic")
     async def history(self, request: web.Request) -> web.Response:
         """Get this instance's traffic history for the last hour."""
         return respond(
-            await beside(
-                lambda reading: self._history.to_plain(Moment(monotonic(), reading)), self._instance
+            await with_counters(
+                lambda reading: self._history.to_dict(CounterSample(monotonic(), reading)),
+                self._instance,
             )
         )
 
     async def summary(self, _: object = None, __: object = None) -> Plain:
         """Peer call: return a few key figures for this instance."""
-        summary: Plain = await self._shared(None, self._summed_up)
+        summary: Plain = await self._get_cached(None, self._build_summary)
         return summary
 
-    async def _members(self) -> Views:
+    async def _member_summaries(self) -> Views:
         """Collect every member's summary. An unresponsive member has an error entry."""
         own, others = await asyncio.gather(
-            self.summary(), ask_members(self._instance, "summary", {}, VIEW_SECONDS_MAX)
+            self.summary(), query_members(self._instance, "summary", {}, VIEW_TIMEOUT_S)
         )
         return {self._instance.name: own, **others}
 
-    async def _shared(self, wanted: Wanted | None, make: Make) -> Any:
+    async def _get_cached(self, wanted: BackendFilter | None, build: Builder) -> Any:
         """Return the shared response for `wanted`, building it if it is missing or stale."""
-        answer = self._answers.get(wanted)
-        if answer is None or not answer.serves(monotonic(), self._of()):
-            self._answers.pop(wanted, None)
-            while len(self._answers) >= ANSWERS_MAX:
-                del self._answers[next(iter(self._answers))]
-            answer = self._answers[wanted] = CachedAnswer()
-            making = self._made(answer, make, self._turns[wanted is None])
-            answer.made = asyncio.get_running_loop().create_task(making)
-        return await asyncio.shield(answer.made)
+        cached = self._cache.get(wanted)
+        if cached is None or not cached.is_fresh(monotonic(), self._state_version()):
+            self._cache.pop(wanted, None)
+            while len(self._cache) >= CACHED_MAX:
+                del self._cache[next(iter(self._cache))]
+            cached = self._cache[wanted] = CachedResponse()
+            coro = self._build(cached, build, self._locks[wanted is None])
+            cached.task = asyncio.get_running_loop().create_task(coro)
+        return await asyncio.shield(cached.task)
 
-    async def _made(self, answer: CachedAnswer, make: Make, turn: asyncio.Lock) -> Any:
-        async with turn:
-            answer.begins(monotonic(), self._of())
-            made = await beside(partial(make, self._instance.group.standing()), self._instance)
-            answer.took = monotonic() - answer.at
-            return made
+    async def _build(self, cached: CachedResponse, build: Builder, lock: asyncio.Lock) -> Any:
+        async with lock:
+            cached.mark_started(monotonic(), self._state_version())
+            result = await with_counters(
+                partial(build, self._instance.cluster.status()), self._instance
+            )
+            cached.build_s = monotonic() - cached.at
+            return result
 
-    def _of(self) -> object:
-        return self._instance.store.registry.revision, self._instance.standing().generation
+    def _state_version(self) -> object:
+        return self._instance.store.registry.revision, self._instance.status().generation
 
-    def _written(self, wanted: Wanted, group: GroupStanding, reading: Reading) -> str:
-        span = self._span(reading)
+    def _render_overview(
+        self, wanted: BackendFilter, cluster: ClusterStatus, reading: MetricsSnapshot
+    ) -> str:
+        span = self._rate_interval(reading)
         instance = self._instance
         names = [wanted.upstream] if wanted.upstream else upstream_names(instance)
-        table = _Backends(instance, self._recent, span, wanted, len(names))
-        upstreams = [table.upstream(name, entry_of(instance, name)) for name in names]
-        plain = {
-            **standing_as_plain(instance, group),
-            "cluster": group_as_plain(group),
+        table = _BackendTable(instance, self._recent, span, wanted, len(names))
+        upstreams = [table.upstream_row(name, upstream_entry(instance, name)) for name in names]
+        data = {
+            **status_dict(instance, cluster),
+            "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
-            "traffic": traffic_in(span) | self._latency(reading) | self._recent.troubles(reading),
-            "alarms": self._alarms.to_plain(group, reading),
-            "listeners": list(_listeners(instance, span)),
-            "routes": list(_routes(instance, span)),
+            "traffic": traffic_rates(span)
+            | self._latency(reading)
+            | self._recent.problem_summary(reading),
+            "alarms": self._alarms.to_dicts(cluster, reading),
+            "listeners": list(_listener_rows(instance, span)),
+            "routes": list(_route_rows(instance, span)),
             "upstreams": upstreams,
         }
-        return orjson.dumps(plain).decode()
+        return orjson.dumps(data).decode()
 
-    def _summed_up(self, _: GroupStanding, reading: Reading) -> Plain:
-        instance, span = self._instance, self._span(reading)
-        standing = instance.standing()
+    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> Plain:
+        instance, span = self._instance, self._rate_interval(reading)
+        status = instance.status()
         backends = 0
         troubled: dict[str, str] = {}
         for name in upstream_names(instance):
-            for key, backend in entry_of(instance, name).backends.items():
-                seen = look_at(instance, name, backend)
+            for key, backend in upstream_entry(instance, name).backends.items():
+                state = backend_status(instance, name, backend)
                 backends += 1
-                if not seen.usable:
-                    troubled[f"{name}/{key}"] = seen.why
+                if not state.usable:
+                    troubled[f"{name}/{key}"] = state.reason
         return {
-            "ready": not instance.unready(),
-            "not_ready_reason": instance.unready() or None,
-            "started": standing.started,
-            "generation": standing.generation,
-            "workers": sum(each.up for each in standing.workers),
+            "ready": not instance.not_ready_reason(),
+            "not_ready_reason": instance.not_ready_reason() or None,
+            "started": status.started,
+            "generation": status.generation,
+            "workers": sum(each.up for each in status.workers),
             "usable": backends - len(troubled),
             "backends": backends,
-            "troubled": dict(islice(troubled.items(), TROUBLED_MAX)),
-            **traffic_in(span),
+            "troubled": dict(islice(troubled.items(), PROBLEMS_MAX)),
+            **traffic_rates(span),
             **self._latency(reading),
         }
 
-    def _latency(self, reading: Reading) -> Plain:
-        recent = self._recent.of_requests(reading)
+    def _latency(self, reading: MetricsSnapshot) -> Plain:
+        recent = self._recent.request_latency(reading)
         return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
 
-    def _span(self, reading: Reading) -> Span:
+    def _rate_interval(self, reading: MetricsSnapshot) -> SampleInterval:
         """
-        Return the interval up to `reading`, from a sample `FRESH_SECONDS` old if there is one.
+        Return the interval up to `reading`, from a sample `FRESH_S` old if there is one.
         """
-        now = Moment(monotonic(), reading)
+        now = CounterSample(monotonic(), reading)
         known = [each for each in (*self._last, self._history.newest) if each is not None]
-        old = [each for each in known if now.at - each.at >= FRESH_SECONDS]
+        old = [each for each in known if now.at - each.at >= FRESH_S]
         before = max(old, default=min(known, default=now))
-        if not self._last or now.at - self._last[-1].at >= FRESH_SECONDS:
+        if not self._last or now.at - self._last[-1].at >= FRESH_S:
             self._last = [*self._last[-1:], now]
-        return Span(before, now)
+        return SampleInterval(before, now)
 
 
-def _wanted(request: web.Request) -> Wanted:
-    rows = request.query.get("limit", str(ROWS))
+def _parse_filter(request: web.Request) -> BackendFilter:
+    rows = request.query.get("limit", str(DEFAULT_ROWS))
     if not (rows.isascii() and rows.isdigit() and len(rows) < 7 and int(rows) <= ROWS_MAX):
         raise ApiProblem(
             "bad-request",
             f'"{rows[:80]}" is not a valid value for ?limit',
             f"use an integer from 0 to {ROWS_MAX}",
         )
-    return Wanted(request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows))
+    return BackendFilter(
+        request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows)
+    )
 
 
-class _Backends:
+class _BackendTable:
     """Builds upstream and backend rows from metric tables that are computed once."""
 
     def __init__(
-        self, instance: Instance, recent: Recent, span: Span, wanted: Wanted, upstreams: int
+        self,
+        instance: ControllerApi,
+        recent: RecentStats,
+        span: SampleInterval,
+        wanted: BackendFilter,
+        upstreams: int,
     ) -> None:
         self._instance, self._recent = instance, recent
         self._reading = span.now.reading
-        self._troubled = recent.troubled(self._reading)
+        self._troubled = recent.problem_backends(self._reading)
         self._find = wanted.find.lower()
         self._rows = max(1, wanted.rows // max(1, upstreams)) if wanted.rows else 0
         both = "upstream", "backend"
         self._rates = span.rates("lb_backend_requests_total", *both)
-        self._failing = _failures(span.rates)
-        self._counts = self._reading.by("lb_backend_requests_total", *both)
-        self._errors = _failures(self._reading.by)
-        self._retries = self._reading.by("lb_retries_total", *both)
-        self._ejections = self._reading.by("lb_ejections_total", *both)
-        self._active = self._reading.by("lb_backend_requests_in_flight", *both)
-        self._queue = self._reading.by("lb_queue_length", "upstream")
+        self._failing = _failure_counts(span.rates)
+        self._counts = self._reading.sum_by("lb_backend_requests_total", *both)
+        self._errors = _failure_counts(self._reading.sum_by)
+        self._retries = self._reading.sum_by("lb_retries_total", *both)
+        self._ejections = self._reading.sum_by("lb_ejections_total", *both)
+        self._active = self._reading.sum_by("lb_backend_requests_in_flight", *both)
+        self._queue = self._reading.sum_by("lb_queue_length", "upstream")
         self._classes: dict[str, dict[tuple[str, ...], float]] = {}
         for (name, code), rate in span.rates(
             "lb_backend_requests_total", "upstream", "code"
         ).items():
             self._classes.setdefault(name, {})[code,] = rate
 
-    def upstream(self, name: str, entry: UpstreamEntry) -> Plain:
+    def upstream_row(self, name: str, entry: UpstreamEntry) -> Plain:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
-        seen = {
-            key: look_at(self._instance, name, each, self._troubled.get((name, key), ""))
+        state = {
+            key: backend_status(self._instance, name, each, self._troubled.get((name, key), ""))
             for key, each in entry.backends.items()
         }
         found = [
@@ -272,8 +298,8 @@ class _Backends:
             if self._find in key.lower() or self._find in each.address.lower()
         ]
         if len(found) > self._rows:  # If rows must be dropped, keep the backends with problems.
-            found.sort(key=lambda key: (seen[key].usable, not seen[key].why))
-        of_all = [(name, key) for key in entry.backends]
+            found.sort(key=lambda key: (state[key].usable, not state[key].reason))
+        keys = [(name, key) for key in entry.backends]
         return {
             "name": name,
             "revision": entry.revision,
@@ -281,24 +307,27 @@ class _Backends:
             "balance": None if configured is None else configured.balance,
             "protocol": None if configured is None else configured.protocol,
             "panic": self._reading.total("lb_upstream_panic", upstream=name) > 0,
-            "usable": sum(each.usable for each in seen.values()),
-            "all": len(seen),
+            "usable": sum(each.usable for each in state.values()),
+            "all": len(state),
             "found": len(found),
-            **classes_of(self._classes.get(name, {})),
+            **rates_by_status_class(self._classes.get(name, {})),
             "queue": int(self._queue.get((name,), 0)),
-            "active": int(sum(self._active.get(each, 0) for each in of_all)),
-            "errors": int(sum(self._errors.get(each, 0) for each in of_all)),
-            "retries": int(sum(self._retries.get(each, 0) for each in of_all)),
-            "ejections": int(sum(self._ejections.get(each, 0) for each in of_all)),
-            "leaving": list(leaving(self._reading, name, entry)),
+            "active": int(sum(self._active.get(each, 0) for each in keys)),
+            "errors": int(sum(self._errors.get(each, 0) for each in keys)),
+            "retries": int(sum(self._retries.get(each, 0) for each in keys)),
+            "ejections": int(sum(self._ejections.get(each, 0) for each in keys)),
+            "leaving": list(draining_removed(self._reading, name, entry)),
             "backends": [
-                self._row(name, key, entry.backends[key], seen[key]) for key in found[: self._rows]
+                self._backend_row(name, key, entry.backends[key], state[key])
+                for key in found[: self._rows]
             ],
         }
 
-    def _row(self, upstream: str, key: str, backend: BackendEntry, seen: Seen) -> Plain:
-        place = upstream, key
-        latency = self._recent.of_backend(self._reading, upstream, key)
+    def _backend_row(
+        self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus
+    ) -> Plain:
+        row_key = upstream, key
+        latency = self._recent.backend_latency(self._reading, upstream, key)
         return {
             "key": key,
             "address": backend.address,
@@ -311,32 +340,34 @@ class _Backends:
             "suspect": backend.suspect,
             "revision": backend.revision,
             "forced": self._instance.forced().get(upstream, {}).get(key),
-            **seen.to_plain(),
-            "unlike": self._recent.unlike.get(upstream, {}).get(key, {}),
-            "requests_per_s": round(self._rates.get(place, 0.0), 2),
-            "failures_per_s": round(self._failing.get(place, 0.0), 2),
-            "requests": int(self._counts.get(place, 0)),
-            "errors": int(self._errors.get(place, 0)),
-            "retries": int(self._retries.get(place, 0)),
-            "ejections": int(self._ejections.get(place, 0)),
-            "in_flight": int(self._active.get(place, 0)),
+            **state.to_dict(),
+            "unlike": self._recent.anomalies.get(upstream, {}).get(key, {}),
+            "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
+            "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
+            "requests": int(self._counts.get(row_key, 0)),
+            "errors": int(self._errors.get(row_key, 0)),
+            "retries": int(self._retries.get(row_key, 0)),
+            "ejections": int(self._ejections.get(row_key, 0)),
+            "in_flight": int(self._active.get(row_key, 0)),
             "p50_ms": latency["p50"],
             "p99_ms": latency["p99"],
         }
 
 
-def _failures(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
+def _failure_counts(
+    by: Callable[..., Mapping[tuple[str, ...], float]],
+) -> dict[tuple[str, ...], float]:
     """Return each backend's failures: failed attempts plus 5xx responses."""
     failures = dict(by("lb_backend_errors_total", "upstream", "backend"))
-    for (*place, code), count in by(
+    for (*row_key, code), count in by(
         "lb_backend_requests_total", "upstream", "backend", "code"
     ).items():
         if code == "5xx":
-            failures[*place,] = failures.get((*place,), 0.0) + count
+            failures[*row_key,] = failures.get((*row_key,), 0.0) + count
     return failures
 
 
-def _listeners(instance: Instance, span: Span) -> Iterator[Plain]:
+def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Plain]:
     reading = span.now.reading
     codes = span.rates("lb_requests_total", "listener", "code")
     bytes_in = span.rates("lb_request_bytes_total", "listener")
@@ -351,36 +382,36 @@ def _listeners(instance: Instance, span: Span) -> Iterator[Plain]:
             "connections_max": listener.limits.connections,
             "refused": int(reading.total("lb_connections_refused_total", listener=name)),
             "limited": int(reading.total("lb_limit_rejections_total", listener=name)),
-            **classes_of({key: rate for key, rate in codes.items() if key[0] == name}),
+            **rates_by_status_class({key: rate for key, rate in codes.items() if key[0] == name}),
             "http2": round(http2.get((name,), 0.0), 2),
             "bytes_in": round(bytes_in.get((name,), 0.0)),
             "bytes_out": round(bytes_out.get((name,), 0.0)),
         }
 
 
-def _routes(instance: Instance, span: Span) -> Iterator[Plain]:
+def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Plain]:
     """Yield a row per route, and a row per upstream for traffic that matched no route."""
     codes: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
     for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():
         name, upstream, _ = key
         codes.setdefault((name, "" if name else upstream), {})[key] = rate
-    kept = kept_in(span)
+    cached = cache_hit_rates(span)
     known = instance.config.route
-    loose = sorted(upstream for name, upstream in codes if not name)
-    rows = [(name, "") for name in known] + [("", upstream) for upstream in loose]
+    unrouted = sorted(upstream for name, upstream in codes if not name)
+    rows = [(name, "") for name in known] + [("", upstream) for upstream in unrouted]
     for name, upstream in rows:
         route = known.get(name)
         labels = {"route": name} | ({} if name else {"upstream": upstream})
         yield {
             "name": name,
-            "to": route.targets() if route is not None else [upstream] if upstream else [],
-            **classes_of(codes.get((name, upstream), {})),
-            "kept": kept.get(name, 0.0),
+            "to": route.upstream_names() if route is not None else [upstream] if upstream else [],
+            **rates_by_status_class(codes.get((name, upstream), {})),
+            "kept": cached.get(name, 0.0),
             **span.latency(**labels),
         }
 
 
-def kept_in(span: Span) -> dict[str, float]:
+def cache_hit_rates(span: SampleInterval) -> dict[str, float]:
     """Return the requests per second served from the cache, by route."""
     found: dict[str, float] = {}
     for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():

@@ -14,27 +14,27 @@ from typing import Any, Final, TypeVar
 Plain = dict[str, Any]
 Caller = TypeVar("Caller")
 
-_WHY: Final = {"reason": "why"}
+_REASON: Final = {"reason": "why"}
 _RATES: Final = {"requests_per_s": "per_s", "failures_per_s": "failing_per_s"}
-_ENDING: Final = {"outcome": "end", "duration_ms": "ms"}
+_OUTCOME: Final = {"outcome": "end", "duration_ms": "ms"}
 
 # For each peer method: where objects are in its result, and the peer name of each public field.
 # `*` stands for every item of a list or mapping. Locations are explicit because the keys of some
 # mappings are backend and upstream names, which must never be translated.
 FIELDS: Final[Mapping[str, Mapping[str, Mapping[str, str]]]] = {
-    "view": {"backends.*": _WHY, "upstreams.*.*": _WHY},
+    "view": {"backends.*": _REASON, "upstreams.*.*": _REASON},
     "summary": {"": {"not_ready_reason": "unready"}},
     "clients": {"clients.*": _RATES},
     "exchange": {
-        "": {**_ENDING, "reason": "because"},
-        "tries.*": _ENDING,
-        "routes.*": _WHY,
-        "candidates.*": _WHY,
+        "": {**_OUTCOME, "reason": "because"},
+        "tries.*": _OUTCOME,
+        "routes.*": _REASON,
+        "candidates.*": _REASON,
     },
 }
 
 
-def for_peers(
+def with_peer_fields(
     name: str, method: Callable[[Caller, Plain], Awaitable[Plain]]
 ) -> Callable[[Caller, Plain], Awaitable[Plain]]:
     """Wrap the peer method `name` so that its result uses the peer format's field names."""
@@ -44,33 +44,33 @@ def for_peers(
     async def translated(caller: Caller, params: Plain) -> Plain:
         result = await method(caller, params)
         for location, names in FIELDS[name].items():
-            result = _renamed(result, _steps(location), names)
+            result = _rename_keys(result, _split_path(location), names)
         return result
 
     return translated
 
 
-def from_peer(name: str, result: Plain) -> Plain:
+def from_peer_fields(name: str, result: Plain) -> Plain:
     """Return another member's result of the peer method `name` with the public field names."""
     for location, names in FIELDS.get(name, {}).items():
         public = {peer: field for field, peer in names.items()}
-        result = _renamed(result, _steps(location), public)
+        result = _rename_keys(result, _split_path(location), public)
     return result
 
 
-def _steps(location: str) -> list[str]:
+def _split_path(location: str) -> list[str]:
     return location.split(".") if location else []
 
 
-def _renamed(value: Any, steps: Sequence[str], names: Mapping[str, str]) -> Any:
+def _rename_keys(value: Any, steps: Sequence[str], names: Mapping[str, str]) -> Any:
     """Return a copy with the keys at `steps` renamed. Unexpected shapes are left unchanged."""
     if isinstance(value, list) and steps and steps[0] == "*":
-        return [_renamed(item, steps[1:], names) for item in value]
+        return [_rename_keys(item, steps[1:], names) for item in value]
     if not isinstance(value, dict):
         return value
     if not steps:
         return {names.get(key, key): item for key, item in value.items()}
     return {
-        key: _renamed(item, steps[1:], names) if steps[0] in ("*", key) else item
+        key: _rename_keys(item, steps[1:], names) if steps[0] in ("*", key) else item
         for key, item in value.items()
     }

@@ -16,22 +16,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from lb.errors import AccordError
-from lb.http.client_info import direct
+from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
 from lb.model import PluginUse
-from lb.plugin.api import Request, waits
-from lb.plugin.loader import FAILURES, class_of, configure, described
-from lb.testing import FakeContext, Origin, request_head
+from lb.plugin.api import Request, is_async_hook
+from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
+from lb.testing import FakeContext, FakeRequestSource, request_head
 
-SECONDS_MAX: Final = 10.0
+TIMEOUT_S: Final = 10.0
 PASSES: Final = "allows the request"
 
 
-async def try_plugins(
+async def dry_run_plugins(
     uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: Mapping[str, str]
 ) -> list[dict[str, Any]]:
     """Run the plugins in a subprocess. Return their results, up to the first that responds."""
-    question = {
+    job = {
         "uses": [(use.plugin, use.place, use.settings) for use in uses],
         "code": {use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
         "request": dict(request),
@@ -43,11 +43,11 @@ async def try_plugins(
         stderr=DEVNULL,
     )
     try:
-        async with asyncio.timeout(SECONDS_MAX):
-            answer, _ = await process.communicate(json.dumps(question).encode())
-        found: list[dict[str, Any]] = json.loads(answer)
+        async with asyncio.timeout(TIMEOUT_S):
+            output, _ = await process.communicate(json.dumps(job).encode())
+        found: list[dict[str, Any]] = json.loads(output)
     except (TimeoutError, ValueError):
-        return [_said(use.plugin, use.place, "could not be evaluated") for use in uses]
+        return [_result_dict(use.plugin, use.place, "could not be evaluated") for use in uses]
     finally:
         if process.returncode is None:
             process.kill()
@@ -55,42 +55,46 @@ async def try_plugins(
     return found
 
 
-def trial(question: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Call each plugin's `on_request` in order, as a worker does, and yield the results."""
-    asked = question["request"]
-    origin = Origin(
-        request_head(asked["head"]),
-        direct(asked["client"], asked["scheme"].encode()),
-        (asked["listener"], asked["route"], asked["upstream"]),
+    request = job["request"]
+    origin = FakeRequestSource(
+        request_head(request["head"]),
+        direct_client(request["client"], request["scheme"].encode()),
+        (request["listener"], request["route"], request["upstream"]),
         b"explained",
         (),
     )
     req = Request(origin)
-    for name, place, settings in question["uses"]:
+    for name, location, settings in job["uses"]:
         try:
-            cls: Any = class_of(question["code"][name], name)
-            plugin = cls(configure(cls, json.loads(settings)), FakeContext(config_path=place))
+            cls: Any = load_plugin_class(job["code"][name], name)
+            plugin = cls(build_config(cls, json.loads(settings)), FakeContext(config_path=location))
             plugin.start()
             if not hasattr(cls, "on_request"):
-                yield _said(name, place, "does not inspect requests")
+                yield _result_dict(name, location, "does not inspect requests")
                 continue
-            if waits(cls.on_request):
-                yield _said(name, place, "not evaluated, because it may call an external service")
+            if is_async_hook(cls.on_request):
+                yield _result_dict(
+                    name, location, "not evaluated, because it may call an external service"
+                )
                 continue
             reply = plugin.on_request(req)
-        except (AccordError, *FAILURES) as error:
-            yield _said(name, place, f"fails: {described(error)}")
+        except (AccordError, *PLUGIN_FAILURES) as error:
+            yield _result_dict(name, location, f"fails: {format_error(error)}")
             continue
         if isinstance(reply, Reply):
-            yield _said(name, place, f"returns {reply.status}", reply.status)
+            yield _result_dict(name, location, f"returns {reply.status}", reply.status)
             return
-        yield _said(name, place, PASSES)
+        yield _result_dict(name, location, PASSES)
 
 
-def _said(name: str, place: str, says: str, status: int | None = None) -> dict[str, Any]:
-    return {"name": name, "at": place, "says": says, "status": status}
+def _result_dict(
+    name: str, location: str, summary: str, status: int | None = None
+) -> dict[str, Any]:
+    return {"name": name, "at": location, "says": summary, "status": status}
 
 
 if __name__ == "__main__":
     answers, sys.stdout = sys.stdout, sys.stderr  # Keep plugin output out of the JSON result.
-    json.dump(list(trial(json.load(sys.stdin))), answers)
+    json.dump(list(run_request_hooks(json.load(sys.stdin))), answers)

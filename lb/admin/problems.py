@@ -20,7 +20,7 @@ class ProblemKind:
     title: str
 
 
-KINDS = {
+PROBLEM_KINDS = {
     "bad-request": ProblemKind(400, "Bad request"),
     "invalid": ProblemKind(400, "Invalid change"),
     "unauthorized": ProblemKind(401, "Authentication required"),
@@ -63,21 +63,24 @@ KINDS = {
 
 
 class ApiProblem(AccordError):  # noqa: N818  # "Problem" is RFC 9457's term.
-    """An error response, which any code called by a handler can raise. `code` is a `KINDS` key."""
+    """
+    An error response, which any code called by a handler can raise. `code` is a `PROBLEM_KINDS`
+    key.
+    """
 
-    def __init__(self, code: str, detail: str, hint: str = "", **more: Any) -> None:
+    def __init__(self, code: str, detail: str, hint: str = "", **extensions: Any) -> None:
         super().__init__(detail, hint)
-        assert code in KINDS, code
+        assert code in PROBLEM_KINDS, code
         self.code = code
-        self.more = more
+        self.extensions = extensions
 
     @property
     def status(self) -> int:
-        return KINDS[self.code].status
+        return PROBLEM_KINDS[self.code].status
 
-    def as_plain(self) -> dict[str, Any]:
-        """Return the response body, including any extension members in `more`."""
-        kind = KINDS[self.code]
+    def to_dict(self) -> dict[str, Any]:
+        """Return the response body, including any extension members in `extensions`."""
+        kind = PROBLEM_KINDS[self.code]
         return {
             "type": f"urn:accord:{self.code}",
             "code": self.code,
@@ -85,5 +88,5 @@ class ApiProblem(AccordError):  # noqa: N818  # "Problem" is RFC 9457's term.
             "status": kind.status,
             "detail": self.message,
             "hint": self.hint,
-            **self.more,
+            **self.extensions,
         }

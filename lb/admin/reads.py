@@ -11,128 +11,128 @@ import orjson
 from aiohttp import web
 
 from lb import __version__
-from lb.admin.alarms import Alarms
-from lb.admin.backend_status import endpoints_as_plain, look_at
-from lb.admin.controller_api import Instance, aside, beside
-from lb.admin.middleware import flag, respond, respond_text, wall_time
-from lb.admin.operations import BACKEND, READ, UPSTREAM, Need, Operation
+from lb.admin.alarms import AlarmMonitor
+from lb.admin.backend_status import backend_status, endpoint_dicts
+from lb.admin.controller_api import ControllerApi, run_in_thread, with_counters
+from lb.admin.middleware import query_flag, respond, respond_text, wall_time
+from lb.admin.operations import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problems import ApiProblem
-from lb.admin.recent_stats import Recent
-from lb.cluster.status import GroupStanding
-from lb.config.addresses import BadAddressError, backend_address
-from lb.config.plugin_refs import uses_in
-from lb.ipc.build_id import BUILD, is_compiled
-from lb.registry import BackendEntry, By, Changed, Source, UpstreamEntry, whole_plain
+from lb.admin.recent_stats import RecentStats
+from lb.cluster.status import ClusterStatus
+from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.plugin_refs import iter_plugin_entries
+from lb.ipc.build_id import BUILD_ID, is_compiled
+from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
 from lb.renames import public_name
-from lb.telemetry.metrics import Reading
+from lb.telemetry.metrics import MetricsSnapshot
 
-LATELY_S: Final = 3600.0  # How long `lb status` shows a change.
-CONFIG_LATELY_S: Final = 86_400.0  # The same for config changes, which have the widest effect.
-LATELY_MAX: Final = 2_000  # Maximum number of changes scanned for that.
+RECENT_S: Final = 3600.0  # How long `lb status` shows a change.
+CONFIG_RECENT_S: Final = 86_400.0  # The same for config changes, which have the widest effect.
+RECENT_MAX: Final = 2_000  # Maximum number of changes scanned for that.
 CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"})
 # The status shows these elsewhere, and the `rollout` change reports the result of the vote.
-UNTOLD_KINDS: Final = frozenset({"offer-rollout", "vote-on-rollout", "start", "ready"})
+HIDDEN_KINDS: Final = frozenset({"offer-rollout", "vote-on-rollout", "start", "ready"})
 CHANGES_MAX: Final = 10_000  # Per response.
-CONFIRM_SECONDS_MAX: Final = 5.0
+CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
 Views = Mapping[str, dict[str, Any]]  # Each member's view, by member name.
 
 
-class Reads:
+class ReadHandlers:
     """Handlers for read-only GET operations."""
 
     def __init__(
         self,
-        instance: Instance,
-        recent: Recent,
-        alarms: Alarms,
-        ask_view: Callable[[str], Awaitable[Views]],
+        instance: ControllerApi,
+        recent: RecentStats,
+        alarms: AlarmMonitor,
+        query_views: Callable[[str], Awaitable[Views]],
     ) -> None:
         self._instance = instance
         self._alarms = alarms
         self._recent = recent
-        self._ask_view = ask_view
+        self._query_views = query_views
 
-    @Operation("GET", "/v1/status", Need.READ, "Status")
+    @Operation("GET", "/v1/status", Permission.READ, "Status")
     async def status(self, request: web.Request) -> web.Response:
         """Get the status of this instance."""
         instance = self._instance
-        group = instance.group.standing()
+        cluster = instance.cluster.status()
         return respond(
             {
-                **standing_as_plain(instance, group),
-                **await beside(partial(self._of_traffic, group), instance),
+                **status_dict(instance, cluster),
+                **await with_counters(partial(self._traffic_and_alarms, cluster), instance),
                 "changed": last_changes(
-                    instance.changes(wall_time() - CONFIG_LATELY_S, LATELY_MAX), wall_time()
+                    instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
             },
             X_Revision=str(instance.routed_revision()),
         )
 
-    @Operation("GET", "/v1/upstreams", Need.READ, "Upstreams", takes=READ)
+    @Operation("GET", "/v1/upstreams", Permission.READ, "Upstreams", params=READ_PARAMS)
     async def upstreams(self, request: web.Request) -> web.Response:
         """List all upstreams."""
         instance = self._instance
-        views = await self._prepare(request, "")
+        views = await self._handle_read_params(request, "")
         revision = instance.store.registry.revision
-        entries = {name: entry_of(instance, name) for name in upstream_names(instance)}
+        entries = {name: upstream_entry(instance, name) for name in upstream_names(instance)}
 
-        def written(reading: Reading) -> str:
-            pieces = []
+        def render(reading: MetricsSnapshot) -> str:
+            chunks = []
             for name, entry in entries.items():
-                shown = upstream_as_plain(instance, self._recent, reading, name, entry)
+                shown = upstream_dict(instance, self._recent, reading, name, entry)
                 if views is not None:
-                    shown["members"] = _of_upstream(views, name)
-                pieces.append(orjson.dumps(shown))
-            return (b'{"revision":%d,"upstreams":[%b]}' % (revision, b",".join(pieces))).decode()
+                    shown["members"] = _views_for_upstream(views, name)
+                chunks.append(orjson.dumps(shown))
+            return (b'{"revision":%d,"upstreams":[%b]}' % (revision, b",".join(chunks))).decode()
 
-        text = await beside(written, instance)
-        return respond_text(text, 200, self._versions(revision))
+        text = await with_counters(render, instance)
+        return respond_text(text, 200, self._revision_headers(revision))
 
-    @Operation("GET", UPSTREAM, Need.READ, "Upstream", takes=READ)
+    @Operation("GET", UPSTREAM, Permission.READ, "Upstream", params=READ_PARAMS)
     async def upstream(self, request: web.Request) -> web.Response:
         """Get an upstream and its backends."""
         name = request.match_info["upstream"]
-        views = await self._prepare(request, name)
+        views = await self._handle_read_params(request, name)
         instance, recent = self._instance, self._recent
-        entry = entry_of(instance, known_upstream(instance, name))
-        plain = await beside(
-            lambda reading: upstream_as_plain(instance, recent, reading, name, entry), instance
+        entry = upstream_entry(instance, require_upstream(instance, name))
+        data = await with_counters(
+            lambda reading: upstream_dict(instance, recent, reading, name, entry), instance
         )
         if views is not None:
-            plain["members"] = views
-        return self._versioned(plain, plain["revision"])
+            data["members"] = views
+        return self._respond_with_etag(data, data["revision"])
 
-    @Operation("GET", BACKEND, Need.READ, "Backend", takes=READ)
+    @Operation("GET", BACKEND, Permission.READ, "Backend", params=READ_PARAMS)
     async def backend(self, request: web.Request) -> web.Response:
         """Get a backend."""
         name = request.match_info["upstream"]
-        views = await self._prepare(request, name)
+        views = await self._handle_read_params(request, name)
         instance, recent = self._instance, self._recent
-        entry = entry_of(instance, known_upstream(instance, name))
-        key = known_key(name, entry, request.match_info["backend"])
-        plain = await beside(
-            lambda reading: backend_as_plain(instance, recent, reading, name, entry.backends[key]),
+        entry = upstream_entry(instance, require_upstream(instance, name))
+        key = require_backend_key(name, entry, request.match_info["backend"])
+        data = await with_counters(
+            lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]),
             instance,
         )
         if views is not None:
-            plain["members"] = _of_backend(views, key)
-        return self._versioned(plain, plain["revision"])
+            data["members"] = _views_for_backend(views, key)
+        return self._respond_with_etag(data, data["revision"])
 
-    @Operation("GET", "/v1/config", Need.READ)
+    @Operation("GET", "/v1/config", Permission.READ)
     async def config(self, request: web.Request) -> web.Response:
         """Get the active config."""
-        standing, config = self._instance.standing(), self._instance.config
-        plain = {
-            "generation": standing.generation,
-            "source": standing.source,
-            "files": list(standing.files),
+        status, config = self._instance.status(), self._instance.config
+        data = {
+            "generation": status.generation,
+            "source": status.source,
+            "files": list(status.files),
             # Serializing takes a second with thousands of upstreams.
-            "config": orjson.Fragment(await aside(config.model_dump_json)),
+            "config": orjson.Fragment(await run_in_thread(config.model_dump_json)),
         }
-        return respond(plain, ETag=f'"{standing.generation}"')
+        return respond(data, ETag=f'"{status.generation}"')
 
-    @Operation("GET", "/v1/changes", Need.READ, "Changes", takes="since limit")
+    @Operation("GET", "/v1/changes", Permission.READ, "Changes", params="since limit")
     async def changes(self, request: web.Request) -> web.Response:
         """List the last month's changes, oldest first, with the requests that undo them."""
         rows, since = (request.query.get(name, "") for name in ("limit", "since"))
@@ -145,40 +145,45 @@ class Reads:
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})
 
-    async def _prepare(self, request: web.Request, upstream: str) -> Views | None:
+    async def _handle_read_params(self, request: web.Request, upstream: str) -> Views | None:
         """Handle `?consistent` and `?view`. Return the members' views if they were requested."""
-        if flag(request, "consistent"):
-            await confirm(self._instance)
+        if query_flag(request, "consistent"):
+            await linearize_read(self._instance)
         match request.query.get("view"):
             case None:
                 return None
             case "cluster":
-                return await self._ask_view(upstream)
+                return await self._query_views(upstream)
             case other:
                 raise ApiProblem(
                     "bad-request", f'"{other}" is not a valid value for ?view', "use ?view=cluster"
                 )
 
-    def _versioned(self, plain: Any, revision: int) -> web.Response:
-        text = orjson.dumps(plain).decode()
-        return respond_text(text, 200, self._versions(revision))
+    def _respond_with_etag(self, data: Any, revision: int) -> web.Response:
+        text = orjson.dumps(data).decode()
+        return respond_text(text, 200, self._revision_headers(revision))
 
-    def _versions(self, revision: int) -> dict[str, str]:
+    def _revision_headers(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
 
-    def _of_traffic(self, group: GroupStanding, reading: Reading) -> dict[str, Any]:
-        return {"traffic": self._traffic(reading), "alarms": self._alarms.to_plain(group, reading)}
+    def _traffic_and_alarms(
+        self, cluster: ClusterStatus, reading: MetricsSnapshot
+    ) -> dict[str, Any]:
+        return {
+            "traffic": self._traffic_dict(reading),
+            "alarms": self._alarms.to_dicts(cluster, reading),
+        }
 
-    def _traffic(self, reading: Reading) -> dict[str, Any]:
-        by_code = reading.by("lb_requests_total", "code")
+    def _traffic_dict(self, reading: MetricsSnapshot) -> dict[str, Any]:
+        by_code = reading.sum_by("lb_requests_total", "code")
         blocks = self._instance.store.registry.blocks.values()
         return {
             "requests": int(sum(by_code.values())),
             "errors": int(sum(count for (code,), count in by_code.items() if code[:1] == "5")),
             "connections": int(reading.total("lb_connections")),
-            "latency_ms": self._recent.of_requests(reading),
+            "latency_ms": self._recent.request_latency(reading),
             "clients_blocked": sum(each.until > wall_time() for each in blocks),
-            **self._recent.troubles(reading),
+            **self._recent.problem_summary(reading),
         }
 
 
@@ -193,26 +198,25 @@ def last_changes(changes: Sequence[Mapping[str, Any]], now: float) -> list[Mappi
         kind = each["kind"]
         if kind in CONFIG_KINDS:
             found.setdefault("config", each)
-        elif each["at"] >= now - LATELY_S and kind not in UNTOLD_KINDS:
+        elif each["at"] >= now - RECENT_S and kind not in HIDDEN_KINDS:
             found.setdefault("backend" if kind.endswith(("-backend", "-upstream")) else "", each)
     return list(found.values())
 
 
-async def confirm(instance: Instance) -> None:
+async def linearize_read(instance: ControllerApi) -> None:
     """
     Wait until the local registry has every write committed before the call (a linearizable read).
 
     Raises:
-        ApiProblem: `no-quorum`, if that is not confirmed within `CONFIRM_SECONDS_MAX`.
+        ApiProblem: `no-quorum`, if that is not confirmed within `CONFIRM_TIMEOUT_S`.
     """
     try:
-        async with asyncio.timeout(CONFIRM_SECONDS_MAX):
-            await instance.group.confirm()
+        async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+            await instance.cluster.read_barrier()
     except TimeoutError:
         raise ApiProblem(
             "no-quorum",
-            f"could not confirm within {CONFIRM_SECONDS_MAX:.0f} s that this instance is up to "
-            "date",
+            f"could not confirm within {CONFIRM_TIMEOUT_S:.0f} s that this instance is up to date",
             "omit ?consistent to read this instance's local copy, which may be stale",
         ) from None
 
@@ -220,14 +224,16 @@ async def confirm(instance: Instance) -> None:
 # Lookups
 
 
-def upstream_names(instance: Instance) -> list[str]:
+def upstream_names(instance: ControllerApi) -> list[str]:
     """Return all upstream names: the config's in order, then those only in the registry."""
-    return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registered(instance))})
+    return list(
+        {**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))}
+    )
 
 
-def known_upstream(instance: Instance, name: str) -> str:
+def require_upstream(instance: ControllerApi, name: str) -> str:
     """Return `name`, or raise a `not-found` problem if there is no such upstream."""
-    if name not in instance.config.upstream and name not in _registered(instance):
+    if name not in instance.config.upstream and name not in _registry_upstreams(instance):
         raise ApiProblem(
             "not-found",
             f'there is no upstream "{name}"',
@@ -236,28 +242,36 @@ def known_upstream(instance: Instance, name: str) -> str:
     return name
 
 
-def entry_of(instance: Instance, name: str) -> UpstreamEntry:
+def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
     """
     Return an upstream's registry entry, or one built from the config if it has none yet.
 
     A caller in a thread may pass an upstream that was just removed. Its entry has no backends.
     """
-    entry = _registered(instance).get(name)
+    entry = _registry_upstreams(instance).get(name)
     if entry is not None:
         return entry
-    nobody, configured = Changed(By(source="file"), 0, 0.0), instance.config.upstream.get(name)
+    unknown, configured = (
+        ChangeStamp(Actor(source="file"), 0, 0.0),
+        instance.config.upstream.get(name),
+    )
     return UpstreamEntry(
         0,
         {
-            said.key: BackendEntry(
-                said.address, nobody, said.name, said.weight, backup=said.backup, source=Source.FILE
+            backend.key: BackendEntry(
+                backend.address,
+                unknown,
+                backend.name,
+                backend.weight,
+                backup=backend.backup,
+                source=Source.FILE,
             )
-            for said in (configured and configured.backends) or ()
+            for backend in (configured and configured.backends) or ()
         },
     )
 
 
-def known_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
+def require_backend_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
     """Return the key of the backend with this name or address, or raise a `not-found` problem."""
     for key in (text, canonical_key(text)):
         if key in entry.backends:
@@ -272,81 +286,85 @@ def known_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
 def canonical_key(text: str) -> str:
     """Return the canonical form of an address, or `text` unchanged if it is not an address."""
     try:
-        return str(backend_address(text))
+        return str(parse_backend_address(text))
     except BadAddressError:
         return text
 
 
-def _registered(instance: Instance) -> Mapping[str, UpstreamEntry]:
+def _registry_upstreams(instance: ControllerApi) -> Mapping[str, UpstreamEntry]:
     return instance.store.registry.upstreams
 
 
 # JSON representations
 
 
-def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any]:
+def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> dict[str, Any]:
     """Return the instance status, without traffic statistics."""
-    standing = instance.standing()
-    unready = instance.unready()
+    status = instance.status()
+    unready = instance.not_ready_reason()
     return {
-        "name": standing.name,
+        "name": status.name,
         "version": __version__,
-        "pid": standing.pid,
+        "pid": status.pid,
         "compiled": is_compiled(),
-        "uptime_s": round(max(0.0, wall_time() - standing.started), 1),
+        "uptime_s": round(max(0.0, wall_time() - status.started), 1),
         "ready": not unready,
         "not_ready_reason": unready or None,
-        "stopping": standing.stopping,
-        "build": BUILD,
-        "upgrade": standing.upgrade,
+        "stopping": status.stopping,
+        "build": BUILD_ID,
+        "upgrade": status.upgrade,
         "config": {
-            "generation": standing.generation,
-            "error": standing.error,
-            "on_disk": standing.on_disk,
-            "source": standing.source,
-            "files": list(standing.files),
-            "reloaded": standing.reloaded,
-            "own_file_differs": standing.own_file_differs,
+            "generation": status.generation,
+            "error": status.error,
+            "on_disk": status.on_disk,
+            "source": status.source,
+            "files": list(status.files),
+            "reloaded": status.reloaded,
+            "own_file_differs": status.own_file_differs,
         },
         "workers": [
             {
                 "slot": worker.slot,
                 "pid": worker.pid,
                 "up": worker.up,
-                "edition": worker.edition,
+                "edition": worker.snapshot,
                 "restarts": worker.restarts,
             }
-            for worker in standing.workers
+            for worker in status.workers
         ],
         "cluster": {
-            "id": group.id,
-            "role": group.role,
-            "leader": group.leader,
-            "term": group.term,
-            "revision": group.revision,
-            "quorum": group.quorum,
-            "state": public_name(group.state),
-            "age_s": round(group.age_s, 3),
-            "waiting_for": list(group.waiting_for),
-            "detail": group.detail,
+            "id": cluster.id,
+            "role": cluster.role,
+            "leader": cluster.leader,
+            "term": cluster.term,
+            "revision": cluster.revision,
+            "quorum": cluster.quorum,
+            "state": public_name(cluster.state),
+            "age_s": round(cluster.age_s, 3),
+            "waiting_for": list(cluster.waiting_for),
+            "detail": cluster.detail,
         },
-        "elsewhere": group.wrong_elsewhere(standing.name),
+        "elsewhere": cluster.other_instances_problems(status.name),
         "forced": [
             {"upstream": upstream, "backend": key, "to": to}
             for upstream, keys in instance.forced().items()
             for key, to in keys.items()
         ],
-        "certificates": list(standing.certificates),
+        "certificates": list(status.certificates),
         "splits": [
-            {"route": route, "shares": dict(split.shares), "changed": whole_plain(split.changed)}
+            {"route": route, "shares": dict(split.shares), "changed": to_full_dict(split.changed)}
             for route, split in instance.store.registry.splits.items()
             if route in instance.config.route
         ],
     }
 
 
-def upstream_as_plain(
-    instance: Instance, recent: Recent, reading: Reading, name: str, entry: UpstreamEntry
+def upstream_dict(
+    instance: ControllerApi,
+    recent: RecentStats,
+    reading: MetricsSnapshot,
+    name: str,
+    entry: UpstreamEntry,
 ) -> dict[str, Any]:
     """Return an upstream in the admin API's JSON format."""
     configured = instance.config.upstream.get(name)
@@ -357,19 +375,23 @@ def upstream_as_plain(
         "balance": None if configured is None else configured.balance,
         "panic": reading.total("lb_upstream_panic", upstream=name) > 0,
         "backends": [
-            backend_as_plain(instance, recent, reading, name, backend)
+            backend_dict(instance, recent, reading, name, backend)
             for backend in entry.backends.values()
         ],
-        "leaving": list(leaving(reading, name, entry)),
+        "leaving": list(draining_removed(reading, name, entry)),
     }
 
 
-def backend_as_plain(
-    instance: Instance, recent: Recent, reading: Reading, upstream: str, backend: BackendEntry
+def backend_dict(
+    instance: ControllerApi,
+    recent: RecentStats,
+    reading: MetricsSnapshot,
+    upstream: str,
+    backend: BackendEntry,
 ) -> dict[str, Any]:
     """Return a backend in the admin API's JSON format."""
-    trouble = recent.troubled(reading).get((upstream, backend.key), "")
-    seen = look_at(instance, upstream, backend, trouble)
+    problem = recent.problem_backends(reading).get((upstream, backend.key), "")
+    status = backend_status(instance, upstream, backend, problem)
     labels = {"upstream": upstream, "backend": backend.key}
     return {
         "address": backend.address,
@@ -383,21 +405,21 @@ def backend_as_plain(
         "source": backend.source.value,
         "labels": dict(backend.labels),
         "revision": backend.revision,
-        "usable": seen.usable,
-        "reason": seen.why,
-        "health": seen.health,
-        "ejected": seen.ejected,
+        "usable": status.usable,
+        "reason": status.reason,
+        "health": status.health,
+        "ejected": status.ejected,
         "forced": instance.forced().get(upstream, {}).get(backend.key),
-        "last_check": seen.last,
+        "last_check": status.last_check,
         "in_flight": int(reading.total("lb_backend_requests_in_flight", **labels)),
         "requests": int(reading.total("lb_backend_requests_total", **labels)),
         "errors": int(
             reading.total("lb_backend_errors_total", **labels)
             + reading.total("lb_backend_requests_total", **labels, code="5xx")
         ),
-        "latency_ms": recent.of_backend(reading, upstream, backend.key),
-        "changed": _changed(backend),
-        "endpoints": endpoints_as_plain(instance, upstream, backend.address),
+        "latency_ms": recent.backend_latency(reading, upstream, backend.key),
+        "changed": _last_change_dict(backend),
+        "endpoints": endpoint_dicts(instance, upstream, backend.address),
     }
 
 
@@ -405,66 +427,68 @@ def _is_number(text: str) -> bool:
     return text.replace(".", "", 1).isdecimal() and len(text) <= DIGITS_MAX
 
 
-def _changed(backend: BackendEntry) -> dict[str, Any] | None:
+def _last_change_dict(backend: BackendEntry) -> dict[str, Any] | None:
     if backend.revision == 0:
         return None  # The backend comes from the config file and is not in the registry yet.
     changed = backend.changed
-    return whole_plain(changed)
+    return to_full_dict(changed)
 
 
-def _of_upstream(views: Views, upstream: str) -> dict[str, Any]:
+def _views_for_upstream(views: Views, upstream: str) -> dict[str, Any]:
     """Narrow each member's view of all upstreams to one upstream."""
     shown = {}
-    for member, said in views.items():
-        upstreams = said.get("upstreams")
+    for member, view in views.items():
+        upstreams = view.get("upstreams")
         shown[member] = (
-            {"revision": said["revision"], "backends": upstreams.get(upstream, {})}
+            {"revision": view["revision"], "backends": upstreams.get(upstream, {})}
             if isinstance(upstreams, dict)
-            else said
+            else view
         )
     return shown
 
 
-def _of_backend(views: Views, key: str) -> dict[str, Any]:
+def _views_for_backend(views: Views, key: str) -> dict[str, Any]:
     """Narrow each member's view to one backend. `health` is None if the member lacks it."""
     shown = {}
-    for member, said in views.items():
-        backends = said.get("backends")
+    for member, view in views.items():
+        backends = view.get("backends")
         if isinstance(backends, dict):
-            of_it = backends.get(key) or {"health": None, "in_flight": 0}
-            shown[member] = {"revision": said["revision"], **of_it}
+            fields = backends.get(key) or {"health": None, "in_flight": 0}
+            shown[member] = {"revision": view["revision"], **fields}
         else:
-            shown[member] = said
+            shown[member] = view
     return shown
 
 
-def leaving(reading: Reading, upstream: str, entry: UpstreamEntry) -> Iterator[dict[str, Any]]:
+def draining_removed(
+    reading: MetricsSnapshot, upstream: str, entry: UpstreamEntry
+) -> Iterator[dict[str, Any]]:
     """Yield the backends that were removed from the registry but still have in-flight requests."""
-    active = reading.within("lb_backend_requests_in_flight", "backend", upstream=upstream)
+    active = reading.sum_by_label("lb_backend_requests_in_flight", "backend", upstream=upstream)
     for key, count in active.items():
         if count > 0 and key not in entry.backends:
             yield {"address": key, "in_flight": int(count)}
 
 
-class PluginReads:
+class PluginHandlers:
     """The handler for `/v1/plugins`. Plugin settings are shown only as part of the config."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/plugins", Need.READ)
+    @Operation("GET", "/v1/plugins", Permission.READ)
     async def get(self, request: web.Request) -> web.Response:
         """List the plugins in use, with their error and event counts."""
-        return respond({"plugins": await beside(self._plugins, self._instance)})
+        return respond({"plugins": await with_counters(self._plugin_rows, self._instance)})
 
-    def _plugins(self, reading: Reading) -> list[dict[str, Any]]:
+    def _plugin_rows(self, reading: MetricsSnapshot) -> list[dict[str, Any]]:
         config = self._instance.config
-        errors = reading.by("lb_plugin_errors_total", "plugin")
-        off = reading.by("lb_plugin_off", "plugin")
-        events = reading.by("lb_plugin_events_total", "plugin", "event")
+        errors = reading.sum_by("lb_plugin_errors_total", "plugin")
+        off = reading.sum_by("lb_plugin_off", "plugin")
+        events = reading.sum_by("lb_plugin_events_total", "plugin", "event")
         uses: dict[str, list[dict[str, Any]]] = {}
-        for place, use in uses_in(config.plugins, config.listener, config.route):
-            path = [str(part) for part in place if isinstance(part, str)]
+        for location, use in iter_plugin_entries(config.plugins, config.listener, config.route):
+            path = [str(part) for part in location if isinstance(part, str)]
             where = ".".join(part for part in path if part not in ("plugins", "use")) or "all"
             uses.setdefault(use.use, []).append({"at": where, "on_error": use.on_error})
         items = []

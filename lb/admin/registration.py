@@ -13,74 +13,76 @@ from typing import Any
 
 from aiohttp import web
 
-from lb.admin.middleware import flag, wall_time
+from lb.admin.middleware import query_flag, wall_time
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import canonical_key
 from lb.admin.tokens import Caller
-from lb.ipc.dial_policy import is_within
-from lb.ipc.endpoints import is_name
-from lb.registry import BackendEntry, Fields, Registry
+from lb.ipc.dial_policy import is_endpoint_allowed
+from lb.ipc.endpoints import needs_resolving
+from lb.registry import BackendEntry, BackendFields, Registry
 
 
-def not_allowed(detail: str, hint: str) -> ApiProblem:
+def role_error(detail: str, hint: str) -> ApiProblem:
     """Return the 403 for a caller whose token does not permit the operation."""
     return ApiProblem("insufficient-role", detail, hint)
 
 
-def judge_place(request: web.Request, caller: Caller, registry: Registry) -> None:
+def validate_target(request: web.Request, caller: Caller, registry: Registry) -> None:
     """Reject another upstream, `?force`, or an existing backend without a lease."""
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
-        raise not_allowed(
+        raise role_error(
             f'the token "{caller.token}" is not allowed to use the upstream "{upstream}"',
             f"allowed upstreams: {', '.join(caller.upstreams)}",
         )
-    if flag(request, "force"):
-        raise not_allowed(
+    if query_flag(request, "force"):
+        raise role_error(
             'a token with the role "register" must not use ?force', "remove ?force from the request"
         )
     entry = registry.upstreams.get(upstream)
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
-    there = backends.get(text) or backends.get(canonical_key(text))
-    if there is not None and there.ttl is None:
-        raise not_allowed(
+    existing = backends.get(text) or backends.get(canonical_key(text))
+    if existing is not None and existing.ttl is None:
+        raise role_error(
             f'"{text}" has no lease (ttl), and a token with the role "register" can only '
             "manage backends with a lease",
             "the backend was added by an operator or by the config file",
         )
 
 
-def judge_fields(caller: Caller, fields: Fields) -> None:
+def validate_fields(caller: Caller, fields: BackendFields) -> None:
     """Reject a backend that has no TTL, or a weight above the token's limit."""
     if not fields.ttl:
-        raise not_allowed(
+        raise role_error(
             'a token with the role "register" must set a ttl (time to live) on the backend',
             'add "ttl": "15s"',
         )
     if fields.weight is not None and fields.weight > caller.weight_max:
-        raise not_allowed(
+        raise role_error(
             f'the token "{caller.token}" allows a weight of at most {caller.weight_max}',
             "use a lower weight, or raise the token's weight_max",
         )
 
 
-def only_renews(there: BackendEntry, fields: Fields, networks: tuple[str, ...] | None) -> bool:
+def is_renewal(
+    existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None
+) -> bool:
     """
     Return whether a PUT merely re-registers a leased backend, and so counts as a renewal.
 
     Scripts do this every few seconds, and must not undo an operator's changes.
     """
-    says = Fields(address=fields.address, ttl=fields.ttl)
+    minimal = BackendFields(address=fields.address, ttl=fields.ttl)
     return (
-        bool(there.ttl and fields.ttl)
-        and fields == says
-        and fields.address in (None, there.address)
-        and networks == there.networks
+        bool(existing.ttl and fields.ttl)
+        and fields == minimal
+        and fields.address in (None, existing.address)
+        and networks == existing.networks
     )
 
 
-def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
+def registration_dict(backend: BackendEntry) -> dict[str, Any]:
     """
     Return a backend as a register token sees it: its settings and its lease expiry.
 
@@ -89,7 +91,11 @@ def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
     """
     assert backend.ttl is not None, "internal error: a self-registered backend has no ttl"
     address, networks = backend.address, backend.networks
-    barred = networks is not None and not is_name(address) and not is_within(address, networks)
+    barred = (
+        networks is not None
+        and not needs_resolving(address)
+        and not is_endpoint_allowed(address, networks)
+    )
     return {
         "address": backend.address,
         "name": backend.name,

@@ -9,141 +9,141 @@ from typing import Final
 from aiohttp import web
 
 from lb.admin.access import is_anonymous
-from lb.admin.cluster import RESTORE_BODY_SECONDS_MAX, check_anonymous_rollout
-from lb.admin.controller_api import Instance, aside
+from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S, check_anonymous_rollout
+from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
-    flag,
     idempotency_key,
-    only,
-    read_object,
+    only_fields,
+    parse_seconds,
+    query_flag,
+    read_json_body,
     respond,
-    seconds_in,
     wall_time,
 )
-from lb.admin.operations import Need, Operation
+from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import CHANGES_MAX
-from lb.admin.writes import by_of
+from lb.admin.writes import request_actor
 from lb.cluster.operations import Plain
-from lb.config.rollout import OWN, without_own
+from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
 from lb.config.toml_positions import ScanError
-from lb.registry import OfferRollout, Rollout, Stage, whole_plain
-from lb.renames import CONFIG_KEYS, public_name, renamed
+from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
+from lb.renames import CONFIG_KEYS, public_name, rename_message
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
-CLOCKS_APART_S: Final = 60.0  # Allowance for clock skew from the proposing member.
-TAKE_SECONDS_MAX: Final = 8.0  # How long a response waits for all instances to apply the decision.
+CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
+APPLY_TIMEOUT_S: Final = 8.0  # How long a response waits for all instances to apply the decision.
 
 
-class RolloutActs:
+class RolloutHandlers:
     """Handlers for `/v1/rollouts` and its subpaths."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/rollouts", Need.READ, "Rollouts")
+    @Operation("GET", "/v1/rollouts", Permission.READ, "Rollouts")
     async def get_all(self, request: web.Request) -> web.Response:
         """List rollouts, newest first."""
         registry = self._instance.store.registry
-        changed = self._changed(registry.rollouts)
+        changed = self._changes_by_rollout(registry.rollouts)
         return respond(
             {
-                "active": registry.in_force and registry.in_force.id,
-                "voting": registry.voting and registry.voting.id,
-                "members": await self._instance.rollouts.members(),
+                "active": registry.active_rollout and registry.active_rollout.id,
+                "voting": registry.voting_rollout and registry.voting_rollout.id,
+                "members": await self._instance.rollouts.member_states(),
                 "rollouts": [
-                    as_plain(each) | {"changed": changed.get(each.id, "")}
+                    rollout_dict(each) | {"changed": changed.get(each.id, "")}
                     for each in reversed(registry.rollouts)
                 ],
             }
         )
 
-    def _changed(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
+    def _changes_by_rollout(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
         """Return what each rollout changed on this instance, by ID, as shown by `lb events`."""
         since = min((each.offered.at for each in rollouts), default=wall_time())
         return {
             each["revision"]: each["text"].partition(": ")[2]
             for each in reversed(
-                self._instance.changes(since - CLOCKS_APART_S, CHANGES_MAX, "rollout")
+                self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout")
             )
         }
 
-    @Operation("GET", "/v1/rollouts/{id}", Need.READ, "Rollout")
+    @Operation("GET", "/v1/rollouts/{id}", Permission.READ, "Rollout")
     async def get(self, request: web.Request) -> web.Response:
         """Get a rollout, and the rollout that each member is running."""
-        return respond(await self._shown(self._rollout(request)))
+        return respond(await self._rollout_with_members(self._require_rollout(request)))
 
     @Operation(
         "POST",
         "/v1/rollouts",
-        Need.ADMIN,
+        Permission.ADMIN,
         "Rollout",
         body="Config",
-        takes="force note key",
+        params="force note key",
         statuses="201",
     )
     async def post(self, request: web.Request) -> web.Response:
         """Roll out a config to all instances; it is applied on all of them or on none."""
-        body = only(
-            await read_object(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_SECONDS_MAX),
+        body = only_fields(
+            await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
             *("config", "name", "confirm_within"),
         )
         name = body.get("name", "config")
         if not isinstance(name, str):
             raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
-        text, own = _shared(body.get("config"), name)
+        text, own = _strip_instance_sections(body.get("config"), name)
         if is_anonymous(request):
-            await aside(lambda: check_anonymous_rollout(text))
-        command = OfferRollout(
-            by=by_of(request, self._instance),
+            await run_in_thread(lambda: check_anonymous_rollout(text))
+        command = ProposeRollout(
+            by=request_actor(request, self._instance),
             at=wall_time(),
-            force=flag(request, "force"),
+            force=query_flag(request, "force"),
             idempotency_key=idempotency_key(request),
             name=name,
             config=text,
-            confirm_within=seconds_in(body.get("confirm_within"), "confirm_within") or 0.0,
+            confirm_within=parse_seconds(body.get("confirm_within"), "confirm_within") or 0.0,
             voters=(),
         )
         rollout = await self._instance.rollouts.offer(command)
-        if rollout.stage is Stage.ABORTED:
+        if rollout.stage is RolloutStage.ABORTED:
             raise ApiProblem(
                 "rollout-aborted",
                 f"nothing was changed: {rollout.why}",
                 "fix the problem and start the rollout again",
-                rollout=as_plain(rollout),
+                rollout=rollout_dict(rollout),
             )
-        shown = await self._shown(rollout, TAKE_SECONDS_MAX)
-        return respond({**shown, "left_out": own}, 201)
+        data = await self._rollout_with_members(rollout, APPLY_TIMEOUT_S)
+        return respond({**data, "left_out": own}, 201)
 
-    @Operation("POST", "/v1/rollouts/{id}/confirm", Need.ADMIN, "Rollout", takes="note key")
+    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, "Rollout", params="note key")
     async def confirm(self, request: web.Request) -> web.Response:
         """Confirm a rollout, so that it is not rolled back automatically."""
-        return await self._end(request, "confirm")
+        return await self._end_rollout(request, "confirm")
 
-    @Operation("POST", "/v1/rollouts/{id}/rollback", Need.ADMIN, "Rollout", takes="note key")
+    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, "Rollout", params="note key")
     async def roll_back(self, request: web.Request) -> web.Response:
         """Roll back to the previous config, or cancel a rollout that is still in voting."""
-        return await self._end(request, "rollback")
+        return await self._end_rollout(request, "rollback")
 
-    @Operation("POST", "/v1/rollouts/{id}/detach", Need.ADMIN, "Rollout", takes="note key")
+    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, "Rollout", params="note key")
     async def detach(self, request: web.Request) -> web.Response:
         """Detach from a rollout: each instance uses its own config file from its next reload."""
-        return await self._end(request, "release")  # The stored name of this action.
+        return await self._end_rollout(request, "release")  # The stored name of this action.
 
-    async def _end(self, request: web.Request, how: str) -> web.Response:
-        only(await read_object(request))
-        id_, by = self._rollout(request).id, by_of(request, self._instance)
+    async def _end_rollout(self, request: web.Request, how: str) -> web.Response:
+        only_fields(await read_json_body(request))
+        id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
         rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
-        return respond(await self._shown(rollout, TAKE_SECONDS_MAX))
+        return respond(await self._rollout_with_members(rollout, APPLY_TIMEOUT_S))
 
-    async def _shown(self, rollout: Rollout, seconds: float = 0.0) -> Plain:
-        members = await self._instance.rollouts.members(seconds)
+    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> Plain:
+        members = await self._instance.rollouts.member_states(seconds)
         registry = self._instance.store.registry  # Read after the wait: it may have changed.
-        shown = as_plain(registry.rollout(rollout.id) or rollout)
-        in_force = registry.in_force and registry.in_force.id
-        return {**shown, "active": in_force, "members": members}
+        data = rollout_dict(registry.rollout(rollout.id) or rollout)
+        active = registry.active_rollout and registry.active_rollout.id
+        return {**data, "active": active, "members": members}
 
-    def _rollout(self, request: web.Request) -> Rollout:
+    def _require_rollout(self, request: web.Request) -> Rollout:
         text = request.match_info["id"]
         known = {str(each.id): each for each in self._instance.store.registry.rollouts}
         if text not in known:
@@ -155,30 +155,30 @@ class RolloutActs:
         return known[text]
 
 
-def as_plain(rollout: Rollout) -> Plain:
+def rollout_dict(rollout: Rollout) -> Plain:
     """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
     offered, since, ended = rollout.offered, rollout.since, rollout.ended
-    shown: Plain = {
+    data: Plain = {
         "id": rollout.id,
         "name": rollout.name,
         "state": public_name(rollout.stage),
         "reason": rollout.why,
-        "by": whole_plain(offered.by),
+        "by": to_full_dict(offered.by),
         "at": offered.at,
         "revision": since and since.revision,
-        "ended": ended and whole_plain(ended),
+        "ended": ended and to_full_dict(ended),
         "votes": {
             name: {"vote": None if vote is None else "no" if vote.no else "yes"}
             | ({"reason": vote.no} if vote and vote.no else {})
             for name, vote in rollout.votes.items()
         },
     }
-    if rollout.stage is Stage.UNCONFIRMED and since is not None:
-        shown["confirm_by"] = since.at + rollout.confirm_within
-    return shown
+    if rollout.stage is RolloutStage.UNCONFIRMED and since is not None:
+        data["confirm_by"] = since.at + rollout.confirm_within
+    return data
 
 
-def _shared(config: object, name: str) -> tuple[str, list[str]]:
+def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]:
     """Return a TOML config without its per-instance sections, and the names of those sections."""
     if not isinstance(config, str) or not config.strip():
         raise ApiProblem(
@@ -188,9 +188,11 @@ def _shared(config: object, name: str) -> tuple[str, list[str]]:
     try:
         for key in tomllib.loads(text):
             # Under its old name, a per-instance section and its secrets would be replicated.
-            if (new := CONFIG_KEYS.get(key)) in OWN:
-                raise ApiProblem("config-invalid", f"{name}: {renamed(key, new)}", f"write [{new}]")
-        return without_own(text)
+            if (new := CONFIG_KEYS.get(key)) in LOCAL_SECTIONS:
+                raise ApiProblem(
+                    "config-invalid", f"{name}: {rename_message(key, new)}", f"write [{new}]"
+                )
+        return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
         raise ApiProblem(
             "config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`"

@@ -4,64 +4,64 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from lb.admin.problems import KINDS
-from lb.cluster.status import GroupState, Role
-from lb.config import value_types as kinds
+from lb.admin.problems import PROBLEM_KINDS
+from lb.cluster.status import ClusterState, Role
+from lb.config import value_types
 from lb.model import REPORTED_HEALTHS, State
-from lb.registry import Stage
+from lb.registry import RolloutStage
 from lb.renames import public_name
 
 Json = dict[str, Any]
 
 
-def ref(name: str) -> Json:
+def schema_ref(name: str) -> Json:
     """Return a `$ref` to the named schema."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-TEXT: Json = {"type": "string"}
-NAME: Json = {"type": "string", "pattern": f"^{kinds.NAME.pattern}$"}
-DURATION: Json = kinds.Duration().schema()
-WHOLE: Json = {"type": "integer", "format": "int64"}  # Go and Java clients default to 32 bits.
-COUNT: Json = {**WHOLE, "minimum": 0}
-WHOLE_OR_NONE: Json = {**WHOLE, "type": ["integer", "null"]}
-FLAG: Json = {"type": "boolean"}
+STRING: Json = {"type": "string"}
+NAME: Json = {"type": "string", "pattern": f"^{value_types.NAME.pattern}$"}
+DURATION: Json = value_types.Duration().schema()
+INTEGER: Json = {"type": "integer", "format": "int64"}  # Go and Java clients default to 32 bits.
+COUNT: Json = {**INTEGER, "minimum": 0}
+INTEGER_OR_NONE: Json = {**INTEGER, "type": ["integer", "null"]}
+BOOLEAN: Json = {"type": "boolean"}
 NUMBER_OR_NONE: Json = {"type": ["number", "null"]}
 STATE: Json = {"enum": [state.value for state in State]}
 HEALTH: Json = {"enum": [health.value for health in REPORTED_HEALTHS]}
 LABELS: Json = {"type": "object", "additionalProperties": {"type": ["string", "null"]}}
-TEXTS: Json = {"type": "array", "items": TEXT}
+STRINGS: Json = {"type": "array", "items": STRING}
 
 
-def _object(**properties: Json) -> Json:
+def _object_schema(**properties: Json) -> Json:
     """Return an extensible object schema. Some generators need explicit `additionalProperties`."""
     return {"type": "object", "properties": properties, "additionalProperties": True}
 
 
-LATENCY: Json = _object(p50=NUMBER_OR_NONE, p99=NUMBER_OR_NONE)
+LATENCY: Json = _object_schema(p50=NUMBER_OR_NONE, p99=NUMBER_OR_NONE)
 
 
-def _list(name: str) -> Json:
-    return {"type": "array", "items": ref(name)}
+def _array_of(name: str) -> Json:
+    return {"type": "array", "items": schema_ref(name)}
 
 
 SCHEMAS: dict[str, Json] = {
     "Object": {"type": "object"},
     "Problem": {
-        **_object(
-            type=TEXT,
-            code={"enum": list(KINDS)},
-            title=TEXT,
-            status=WHOLE,
-            detail=TEXT,
-            hint=TEXT,
+        **_object_schema(
+            type=STRING,
+            code={"enum": list(PROBLEM_KINDS)},
+            title=STRING,
+            status=INTEGER,
+            detail=STRING,
+            hint=STRING,
         ),
         "required": ["type", "code", "title", "status", "detail", "hint"],
     },
     "Status": {
-        **_object(
-            name=TEXT,
-            version=TEXT,
+        **_object_schema(
+            name=STRING,
+            version=STRING,
             pid=COUNT,
             compiled={
                 "type": "boolean",
@@ -70,38 +70,38 @@ SCHEMAS: dict[str, Json] = {
                 ),
             },
             uptime_s={"type": "number"},
-            ready=FLAG,
+            ready=BOOLEAN,
             not_ready_reason={"type": ["string", "null"]},
-            stopping=FLAG,
+            stopping=BOOLEAN,
             config={"type": "object"},
-            workers=_list("Object"),
+            workers=_array_of("Object"),
             cluster={"type": "object"},
             traffic={"type": "object"},
         ),
         "required": ["name", "version", "uptime_s", "config", "workers", "cluster"],
     },
-    "Overview": _object(
+    "Overview": _object_schema(
         revision=COUNT,
         traffic={"type": "object"},
-        listeners=_list("Object"),
-        routes=_list("Object"),
-        upstreams=_list("Object"),
+        listeners=_array_of("Object"),
+        routes=_array_of("Object"),
+        upstreams=_array_of("Object"),
         members={"type": "object"},
     ),
     "Traffic": {
-        **_object(
+        **_object_schema(
             interval_s={"type": "number"},
-            columns=TEXTS,
+            columns=STRINGS,
             points={"type": "array", "items": {"type": "array", "items": NUMBER_OR_NONE}},
         ),
         "required": ["interval_s", "columns", "points"],
     },
-    "Changes": {**_object(changes=_list("Change")), "required": ["changes"]},
+    "Changes": {**_object_schema(changes=_array_of("Change")), "required": ["changes"]},
     "Change": {
-        **_object(
+        **_object_schema(
             at={"type": "number"},
-            kind=TEXT,
-            text=TEXT,
+            kind=STRING,
+            text=STRING,
             by={"type": ["object", "null"]},
             revision={"type": ["integer", "null"]},
             undo={
@@ -111,63 +111,63 @@ SCHEMAS: dict[str, Json] = {
         ),
         "required": ["at", "kind", "text"],
     },
-    "Upstreams": _object(revision=COUNT, upstreams=_list("Upstream")),
+    "Upstreams": _object_schema(revision=COUNT, upstreams=_array_of("Upstream")),
     "Upstream": {
-        **_object(
-            name=TEXT,
+        **_object_schema(
+            name=STRING,
             revision=COUNT,
-            configured=FLAG,
+            configured=BOOLEAN,
             balance={"type": ["string", "null"]},
-            panic=FLAG,
-            backends=_list("Backend"),
-            leaving=_list("Object"),
+            panic=BOOLEAN,
+            backends=_array_of("Backend"),
+            leaving=_array_of("Object"),
             members={"type": "object"},
         ),
         "required": ["name", "revision", "backends"],
     },
     "Backend": {
-        **_object(
-            address=TEXT,
+        **_object_schema(
+            address=STRING,
             name={"type": ["string", "null"]},
             weight=COUNT,
             state=STATE,
             until={"type": ["number", "null"]},
-            backup=FLAG,
+            backup=BOOLEAN,
             source={"enum": ["file", "api"]},
             labels=LABELS,
             ttl={"type": ["number", "null"]},
-            suspect=FLAG,
+            suspect=BOOLEAN,
             revision=COUNT,
             usable={
-                **FLAG,
+                **BOOLEAN,
                 "description": "Whether this instance sends new requests to the backend.",
             },
             reason={
-                **TEXT,
+                **STRING,
                 "description": (
                     "Why the backend is not usable or, if it is usable, a warning about it."
                 ),
             },
             health=HEALTH,
-            ejected=FLAG,
+            ejected=BOOLEAN,
             forced={"enum": ["up", "down", None]},
             last_check={"type": ["object", "null"]},
-            in_flight=WHOLE,
+            in_flight=INTEGER,
             requests=COUNT,
             errors=COUNT,
             latency_ms=LATENCY,
             changed={"type": ["object", "null"]},
-            endpoints=_list("Object"),
+            endpoints=_array_of("Object"),
         ),
         "required": ["address", "weight", "state", "backup", "source", "health"],
     },
     "BackendSpec": {
-        **_object(
-            address=TEXT,
-            name=TEXT,
+        **_object_schema(
+            address=STRING,
+            name=STRING,
             weight={"type": "integer", "minimum": 0, "maximum": 1000},
             state=STATE,
-            backup=FLAG,
+            backup=BOOLEAN,
             labels=LABELS,
             ttl={
                 **DURATION,
@@ -180,49 +180,49 @@ SCHEMAS: dict[str, Json] = {
         "additionalProperties": False,
     },
     "UpstreamPatch": {
-        **_object(
+        **_object_schema(
             backends={
                 "type": "object",
-                "additionalProperties": {"anyOf": [ref("BackendSpec"), {"type": "null"}]},
+                "additionalProperties": {"anyOf": [schema_ref("BackendSpec"), {"type": "null"}]},
             }
         ),
         "required": ["backends"],
         "additionalProperties": False,
     },
     "Purge": {
-        **_object(
+        **_object_schema(
             tag={
-                "anyOf": [TEXT, TEXTS],
+                "anyOf": [STRING, STRINGS],
                 "description": "Purge responses that the backend tagged with any of these tags.",
             },
             host={
-                **TEXT,
+                **STRING,
                 "description": "A host pattern as in a route: `shop.example` or `*.shop.example`.",
             },
-            path={**TEXT, "description": "A path prefix (`/shop/`) or an exact path (`=/shop`)."},
-            route=TEXT,
+            path={**STRING, "description": "A path prefix (`/shop/`) or an exact path (`=/shop`)."},
+            route=STRING,
         ),
         "minProperties": 1,
         "additionalProperties": False,
         "description": "Selects the cached responses that match all of the given fields.",
     },
     "WriteResult": {
-        **_object(
+        **_object_schema(
             revision=COUNT,
-            routed=FLAG,
-            behind=TEXTS,
-            unreachable=TEXTS,
-            backend={"anyOf": [ref("Backend"), ref("Registered")]},
-            upstream=ref("Upstream"),
+            routed=BOOLEAN,
+            behind=STRINGS,
+            unreachable=STRINGS,
+            backend={"anyOf": [schema_ref("Backend"), schema_ref("Registered")]},
+            upstream=schema_ref("Upstream"),
         ),
         "required": ["revision", "routed"],
     },
     "Registered": {
-        **_object(
-            address=TEXT,
+        **_object_schema(
+            address=STRING,
             name={"type": ["string", "null"]},
             weight=COUNT,
-            backup=FLAG,
+            backup=BOOLEAN,
             labels=LABELS,
             ttl={"type": "number"},
             expires={"type": "number"},
@@ -232,109 +232,109 @@ SCHEMAS: dict[str, Json] = {
         "additionalProperties": False,
         "description": "The backend as it is returned to a token with the register role.",
     },
-    "Lease": _object(ttl={"type": "number"}, expires={"type": "number"}, suspect=FLAG),
+    "Lease": _object_schema(ttl={"type": "number"}, expires={"type": "number"}, suspect=BOOLEAN),
     "Event": {
-        **_object(
+        **_object_schema(
             revision=COUNT,
             at={"type": "number"},
             by={"type": ["object", "null"]},
-            kind=TEXT,
-            upstream=TEXT,
-            member=TEXT,
-            changes=_list("Object"),
+            kind=STRING,
+            upstream=STRING,
+            member=STRING,
+            changes=_array_of("Object"),
         ),
         "required": ["revision", "at", "by", "kind", "upstream", "changes"],
     },
     "Cluster": {
-        **_object(
-            name=TEXT,
-            id=TEXT,
+        **_object_schema(
+            name=STRING,
+            id=STRING,
             role={"enum": list(get_args(Role))},
-            leader=TEXT,
+            leader=STRING,
             term=COUNT,
             revision=COUNT,
             commit=COUNT,
             applied=COUNT,
-            quorum=FLAG,
+            quorum=BOOLEAN,
             failure_tolerance=COUNT,
-            state={"enum": [public_name(state) for state in get_args(GroupState)]},
-            detail=TEXT,
+            state={"enum": [public_name(state) for state in get_args(ClusterState)]},
+            detail=STRING,
             age_s={"type": "number"},
-            waiting_for=TEXTS,
-            store=TEXT,
+            waiting_for=STRINGS,
+            store=STRING,
             downgrade_window_s=COUNT,
-            members=_list("Member"),
+            members=_array_of("Member"),
             non_members={"type": "object"},
         ),
         "required": ["id", "role", "leader", "term", "revision", "quorum", "state", "members"],
     },
     "Member": {
-        **_object(
-            name=TEXT,
-            address=TEXT,
+        **_object_schema(
+            name=STRING,
+            address=STRING,
             role={"enum": ["voter", "learner"]},
             id=COUNT,
-            match=WHOLE_OR_NONE,
-            lag=WHOLE_OR_NONE,
-            last_contact_ms=WHOLE_OR_NONE,
-            version=TEXT,
+            match=INTEGER_OR_NONE,
+            lag=INTEGER_OR_NONE,
+            last_contact_ms=INTEGER_OR_NONE,
+            version=STRING,
             uptime_s={"type": ["number", "null"]},
-            config_hash=TEXT,
-            live=FLAG,
+            config_hash=STRING,
+            live=BOOLEAN,
             alarms={"type": "object"},
         ),
         "required": ["name", "address", "role"],
     },
-    "Locks": _object(revision=COUNT, locks=_list("Lock")),
+    "Locks": _object_schema(revision=COUNT, locks=_array_of("Lock")),
     "Lock": {
-        **_object(
-            name=TEXT,
-            owner=TEXT,
+        **_object_schema(
+            name=STRING,
+            owner=STRING,
             token={**COUNT, "description": "Fencing token. Each new holder gets a larger value."},
             ttl={"type": "number"},
             since={"type": "number"},
             by={"type": "object"},
-            waiting=_list("Object"),
+            waiting=_array_of("Object"),
         ),
         "required": ["name", "token"],
     },
-    "Shares": _object(shares={"type": "object", "additionalProperties": TEXT}),
+    "Shares": _object_schema(shares={"type": "object", "additionalProperties": STRING}),
     "LockRequest": {
-        **_object(owner=TEXT, ttl=DURATION, token=COUNT),
+        **_object_schema(owner=STRING, ttl=DURATION, token=COUNT),
         "additionalProperties": False,
     },
     "Address": {
-        **_object(address=TEXT),
+        **_object_schema(address=STRING),
         "required": ["address"],
         "additionalProperties": False,
     },
-    "TransferRequest": {**_object(to=TEXT), "additionalProperties": False},
-    "Leader": _object(leader=TEXT),
+    "TransferRequest": {**_object_schema(to=STRING), "additionalProperties": False},
+    "Leader": _object_schema(leader=STRING),
     "MigrateRequest": {
-        **_object(to=TEXT, password=TEXT),
+        **_object_schema(to=STRING, password=STRING),
         "required": ["to"],
         "additionalProperties": False,
     },
     "RecoverRequest": {
-        **_object(lost={**TEXTS, "minItems": 1}),
+        **_object_schema(lost={**STRINGS, "minItems": 1}),
         "required": ["lost"],
         "additionalProperties": False,
     },
     "OkToStop": {
-        **_object(ok=FLAG, reason=TEXT, voters=COUNT, needed=COUNT, left=COUNT),
+        **_object_schema(ok=BOOLEAN, reason=STRING, voters=COUNT, needed=COUNT, left=COUNT),
         "required": ["ok", "reason"],
     },
-    "Reload": _object(
+    "Reload": _object_schema(
         generation=COUNT,
-        changed=TEXTS,
-        needs_restart=TEXTS,
-        refused=_list("Object"),
-        stale=_list("Object"),
+        changed=STRINGS,
+        needs_restart=STRINGS,
+        refused=_array_of("Object"),
+        stale=_array_of("Object"),
     ),
     "Config": {
-        **_object(
-            config={**TEXT, "description": "The contents of a config file."},
-            name={**TEXT, "description": "The file name to show in messages."},
+        **_object_schema(
+            config={**STRING, "description": "The contents of a config file."},
+            name={**STRING, "description": "The file name to show in messages."},
             confirm_within={
                 **DURATION,
                 "description": (
@@ -346,70 +346,70 @@ SCHEMAS: dict[str, Json] = {
         "additionalProperties": False,
     },
     "Rollout": {
-        **_object(
+        **_object_schema(
             id=COUNT,
-            name=TEXT,
-            state={"enum": [public_name(stage) for stage in Stage]},
-            reason=TEXT,
+            name=STRING,
+            state={"enum": [public_name(stage) for stage in RolloutStage]},
+            reason=STRING,
             by={"type": "object"},
             at={"type": "number"},
-            revision=WHOLE_OR_NONE,
+            revision=INTEGER_OR_NONE,
             ended={"type": ["object", "null"]},
             confirm_by={"type": "number"},
             votes={"type": "object"},
-            changed=TEXT,
-            active=WHOLE_OR_NONE,
+            changed=STRING,
+            active=INTEGER_OR_NONE,
             members={"type": "object"},
         ),
         "required": ["id", "name", "state", "votes"],
     },
-    "Rollouts": _object(
-        active=WHOLE_OR_NONE,
-        voting=WHOLE_OR_NONE,
+    "Rollouts": _object_schema(
+        active=INTEGER_OR_NONE,
+        voting=INTEGER_OR_NONE,
         members={"type": "object"},
-        rollouts=_list("Rollout"),
+        rollouts=_array_of("Rollout"),
     ),
     "ExplainRequest": {
-        **_object(
-            method=TEXT,
-            url=TEXT,
-            listener=TEXT,
-            client=TEXT,
-            headers={"type": "array", "items": {"type": "array", "items": TEXT}},
+        **_object_schema(
+            method=STRING,
+            url=STRING,
+            listener=STRING,
+            client=STRING,
+            headers={"type": "array", "items": {"type": "array", "items": STRING}},
         ),
         "required": ["method", "url"],
         "additionalProperties": False,
     },
-    "Clients": _object(clients=_list("Client"), unreachable=TEXTS),
-    "Client": _object(
-        client=TEXT,
+    "Clients": _object_schema(clients=_array_of("Client"), unreachable=STRINGS),
+    "Client": _object_schema(
+        client=STRING,
         requests_per_s={"type": "number"},
         failures_per_s={"type": "number"},
-        connections=WHOLE,
-        blocked=_object(until={"type": "number"}, changed={"type": "object"})
+        connections=INTEGER,
+        blocked=_object_schema(until={"type": "number"}, changed={"type": "object"})
         | {"type": ["object", "null"]},
     ),
-    "Requests": _object(requests=_list("Request")),
+    "Requests": _object_schema(requests=_array_of("Request")),
     "Request": {
-        **_object(
-            id=TEXT,
-            ts=TEXT,
-            status=WHOLE,
-            route=TEXT,
-            upstream=TEXT,
-            backend=TEXT,
-            outcome=TEXT,
-            tries=_list("Object"),
-            reason=TEXT,
-            candidates=_list("Object"),
+        **_object_schema(
+            id=STRING,
+            ts=STRING,
+            status=INTEGER,
+            route=STRING,
+            upstream=STRING,
+            backend=STRING,
+            outcome=STRING,
+            tries=_array_of("Object"),
+            reason=STRING,
+            candidates=_array_of("Object"),
         ),
         "required": ["id", "ts", "status", "outcome", "tries"],
     },
-    "Force": {**_object(to={"enum": ["up", "down", "auto"]}), "required": ["to"]},
-    "Stop": {**_object(drain=DURATION), "additionalProperties": False},
-    "Token": {**_object(token=TEXT), "additionalProperties": False},
+    "Force": {**_object_schema(to={"enum": ["up", "down", "auto"]}), "required": ["to"]},
+    "Stop": {**_object_schema(drain=DURATION), "additionalProperties": False},
+    "Token": {**_object_schema(token=STRING), "additionalProperties": False},
     "Session": {
-        **_object(name=TEXT, role=TEXT, ttl=WHOLE_OR_NONE, key=TEXT),
+        **_object_schema(name=STRING, role=STRING, ttl=INTEGER_OR_NONE, key=STRING),
         "required": ["name", "role", "ttl"],
     },
 }

@@ -6,44 +6,44 @@ from typing import Any
 
 from aiohttp import web
 
-from lb.admin.controller_api import Instance
-from lb.admin.middleware import read_object, respond, value_of
-from lb.admin.operations import Need, Operation
+from lb.admin.controller_api import ControllerApi
+from lb.admin.middleware import parse_value, read_json_body, respond
+from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
-from lb.admin.writes import Writes
-from lb.config.value_types import Share
-from lb.registry import SetSplit, whole_plain
+from lb.admin.writes import WriteHandlers
+from lb.config.value_types import Percentage
+from lb.registry import SetSplit, to_full_dict
 
 Plain = dict[str, Any]
 
 
-class Splits:
+class SplitHandlers:
     """Handlers for `/v1/splits`."""
 
-    def __init__(self, instance: Instance, writes: Writes) -> None:
+    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
         self._instance = instance
         self._writes = writes
 
-    @Operation("GET", "/v1/splits", Need.READ)
+    @Operation("GET", "/v1/splits", Permission.READ)
     async def list(self, request: web.Request) -> web.Response:
         """List the traffic splits of all routes."""
         names = {**self._instance.config.route, **self._instance.store.registry.splits}
-        shown = [each for name in names if (each := self._shown(name))["shares"]]
-        return respond({"revision": self._instance.store.registry.revision, "splits": shown})
+        rows = [each for name in names if (each := self._split_dict(name))["shares"]]
+        return respond({"revision": self._instance.store.registry.revision, "splits": rows})
 
     @Operation(
         "PUT",
         "/v1/splits/{name}",
-        Need.WRITE,
+        Permission.WRITE,
         "WriteResult",
         body="Shares",
         body_required=False,
-        takes="note wait if_match key",
+        params="note wait if_match key",
     )
     async def put(self, request: web.Request) -> web.Response:
         """Split a route's traffic between upstreams."""
-        route = self._route(request)
-        shares = (await read_object(request)).get("shares")
+        route = self._require_route(request)
+        shares = (await read_json_body(request)).get("shares")
         if not isinstance(shares, dict) or not shares:
             raise ApiProblem(
                 "bad-request",
@@ -57,47 +57,57 @@ class Splits:
                     "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
                 )
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
-        order = [name for name in self._instance.config.route[route].targets() if name in shares]
+        order = [
+            name for name in self._instance.config.route[route].upstream_names() if name in shares
+        ]
         order += [name for name in shares if name not in order]
-        return await self._write(
-            request, route, tuple((name, value_of(Share(), shares[name])) for name in order)
+        return await self._propose_split(
+            request, route, tuple((name, parse_value(Percentage(), shares[name])) for name in order)
         )
 
     @Operation(
-        "DELETE", "/v1/splits/{name}", Need.WRITE, "WriteResult", takes="note wait if_match key"
+        "DELETE",
+        "/v1/splits/{name}",
+        Permission.WRITE,
+        "WriteResult",
+        params="note wait if_match key",
     )
     async def delete(self, request: web.Request) -> web.Response:
         """Reset a route's traffic split to the one in the config file."""
         name = request.match_info["name"]
         gone = name in self._instance.store.registry.splits
-        return await self._write(request, name if gone else self._route(request), ())
+        return await self._propose_split(
+            request, name if gone else self._require_route(request), ()
+        )
 
-    async def _write(
+    async def _propose_split(
         self, request: web.Request, route: str, shares: tuple[tuple[str, float], ...]
     ) -> web.Response:
-        command = SetSplit(route=route, shares=shares, **self._writes.common(request))
+        command = SetSplit(route=route, shares=shares, **self._writes.command_fields(request))
         return await self._writes.write(request, command)
 
-    def _route(self, request: web.Request) -> str:
+    def _require_route(self, request: web.Request) -> str:
         name = request.match_info["name"]
         route = self._instance.config.route.get(name)
         if route is None:
             raise ApiProblem("not-found", f"the config has no route {name[:80]}")
-        if not route.targets():
+        if not route.upstream_names():
             raise ApiProblem(
                 "bad-request",
                 f"route {name} does not forward to an upstream, so its traffic cannot be split",
             )
         return name
 
-    def _shown(self, name: str) -> Plain:
+    def _split_dict(self, name: str) -> Plain:
         split = self._instance.store.registry.splits.get(name)
         route = self._instance.config.route.get(name)
-        said = route.upstream if route and isinstance(route.upstream, dict) else {}
-        shares = dict(split.shares) if split else said
+        configured = route.upstream if route and isinstance(route.upstream, dict) else {}
+        shares = dict(split.shares) if split else configured
         return {
             "route": name,
-            "shares": {upstream: Share().write(share) for upstream, share in shares.items()},
+            "shares": {
+                upstream: Percentage().serialize(share) for upstream, share in shares.items()
+            },
             "source": "api" if split else "file",
-            "changed": split and whole_plain(split.changed),
+            "changed": split and to_full_dict(split.changed),
         }

@@ -17,16 +17,16 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from lb.config.admin import Token
-from lb.config.secrets import SECRET_LENGTH_MAX, digest_of
-from lb.net.admission import Acquaintances
-from lb.net.ip import network_of
+from lb.config.secrets import SECRET_LENGTH_MAX, token_digest
+from lb.net.admission import TrustedClients
+from lb.net.ip import client_network
 
-WRONG_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.
-WRONG_SECONDS: Final = 60.0  # The counting window, measured from the first invalid token.
+INVALID_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.
+LOCKOUT_WINDOW_S: Final = 60.0  # The counting window, measured from the first invalid token.
 ADDRESSES_MAX: Final = 1024  # Maximum number of tracked addresses; the oldest is evicted.
-GOOD_MAX: Final = 4096  # Maximum number of remembered (address, valid token) pairs.
-GOOD_SECONDS: Final = 86_400.0  # How long such a pair bypasses a lockout.
-TOLD_SECONDS: Final = 60.0  # Minimum interval between log lines about invalid tokens.
+TRUSTED_MAX: Final = 4096  # Maximum number of remembered (address, valid token) pairs.
+TRUSTED_TTL_S: Final = 86_400.0  # How long such a pair bypasses a lockout.
+LOG_INTERVAL_S: Final = 60.0  # Minimum interval between log lines about invalid tokens.
 SUBJECT_MAX: Final = 200  # Certificate subjects are truncated to this many characters.
 
 log = logging.getLogger("lb.admin")
@@ -49,7 +49,7 @@ class Caller:
     weight_max: int = 0
 
     @property
-    def who(self) -> str:
+    def name(self) -> str:
         """The name recorded in `by.token`: `ops`, `CN=alice,O=Example`, or both."""
         if self.token and self.subject:
             return f"{self.token} ({self.subject})"
@@ -59,11 +59,13 @@ class Caller:
 LOCAL: Final = Caller("admin")
 
 
-def find_token(tokens: Sequence[Token], shown: str) -> Token | None:
-    """Return the token that matches `shown`, or None. All are compared, to avoid timing leaks."""
-    if len(shown) > SECRET_LENGTH_MAX:
+def find_token(tokens: Sequence[Token], presented: str) -> Token | None:
+    """
+    Return the token that matches `presented`, or None. All are compared, to avoid timing leaks.
+    """
+    if len(presented) > SECRET_LENGTH_MAX:
         return None
-    digest, found = digest_of(shown), None
+    digest, found = token_digest(presented), None
     for token in tokens:
         if hmac.compare_digest(token.token, digest):
             found = token
@@ -71,52 +73,52 @@ def find_token(tokens: Sequence[Token], shown: str) -> Token | None:
 
 
 @dataclass(slots=True)
-class _Wrong:
+class _FailedAttempts:
     since: float
     digests: set[bytes] = field(default_factory=set)
 
 
-class WrongTokens:
+class TokenLockout:
     """Counts invalid tokens per address, and logs at most once a minute. `now` is monotonic."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._by_address: OrderedDict[str, _Wrong] = OrderedDict()
-        self._good: Acquaintances[tuple[str, str]] = Acquaintances(GOOD_MAX, GOOD_SECONDS)
+        self._by_address: OrderedDict[str, _FailedAttempts] = OrderedDict()
+        self._trusted: TrustedClients[tuple[str, str]] = TrustedClients(TRUSTED_MAX, TRUSTED_TTL_S)
         self._unlogged = 0
         self._logged_at = float("-inf")
 
-    def too_many(self, address: str) -> float:
+    def lockout_remaining(self, address: str) -> float:
         """Return the remaining lockout for `address` in seconds, or 0 if it is not locked out."""
-        wrong = self._by_address.get(network_of(address))
-        if wrong is None or len(wrong.digests) < WRONG_TOKENS_MAX:
+        failed = self._by_address.get(client_network(address))
+        if failed is None or len(failed.digests) < INVALID_TOKENS_MAX:
             return 0.0
-        return max(0.0, wrong.since + WRONG_SECONDS - self._now())
+        return max(0.0, failed.since + LOCKOUT_WINDOW_S - self._now())
 
-    def note_good(self, address: str, token: Token) -> None:
+    def record_valid(self, address: str, token: Token) -> None:
         """Record that a valid token was sent from `address`."""
-        self._good.greet((network_of(address), token.token), self._now())
+        self._trusted.record_auth((client_network(address), token.token), self._now())
 
-    def was_good(self, address: str, token: Token) -> bool:
+    def was_valid(self, address: str, token: Token) -> bool:
         """Return whether `token` was recently accepted from `address`."""
-        return self._good.knows((network_of(address), token.token), self._now())
+        return self._trusted.is_trusted((client_network(address), token.token), self._now())
 
-    def add(self, address: str, shown: str) -> None:
+    def record_invalid(self, address: str, presented: str) -> None:
         """Record an invalid token from `address`."""
-        now, key = self._now(), network_of(address)
-        wrong = self._by_address.get(key)
-        if wrong is None or now - wrong.since >= WRONG_SECONDS:
+        now, key = self._now(), client_network(address)
+        failed = self._by_address.get(key)
+        if failed is None or now - failed.since >= LOCKOUT_WINDOW_S:
             self._by_address.pop(key, None)
-            wrong = self._by_address[key] = _Wrong(now)
+            failed = self._by_address[key] = _FailedAttempts(now)
             if len(self._by_address) > ADDRESSES_MAX:
                 self._by_address.popitem(last=False)
-        if len(wrong.digests) < WRONG_TOKENS_MAX:
-            wrong.digests.add(digest_of(shown[:SECRET_LENGTH_MAX]).encode()[-16:])
-        self._tell(address, now)
+        if len(failed.digests) < INVALID_TOKENS_MAX:
+            failed.digests.add(token_digest(presented[:SECRET_LENGTH_MAX]).encode()[-16:])
+        self._log_invalid(address, now)
 
-    def _tell(self, address: str, now: float) -> None:
+    def _log_invalid(self, address: str, now: float) -> None:
         self._unlogged += 1
-        if now - self._logged_at < TOLD_SECONDS:
+        if now - self._logged_at < LOG_INTERVAL_S:
             return
         log.warning(
             "admin: %s invalid token%s since the last report, most recently from %s",

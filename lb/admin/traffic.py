@@ -9,42 +9,48 @@ from collections import Counter, deque
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
-from lb.admin.controller_api import Instance, beside
+from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.middleware import wall_time
-from lb.admin.recent_stats import REQUEST, millis
-from lb.telemetry.metrics import Reading
+from lb.admin.recent_stats import REQUEST, to_millis
+from lb.telemetry.metrics import MetricsSnapshot
 
-POINT_SECONDS: Final = 10.0
+POINT_INTERVAL_S: Final = 10.0
 POINTS_MAX: Final = 360  # An hour.
-FEW: Final = 2  # With fewer points, add a partial one so that charts are not empty at startup.
-BEGUN_S: Final = 0.5
+POINTS_MIN: Final = (
+    2  # With fewer points, add a partial one so that charts are not empty at startup.
+)
+PARTIAL_MIN_S: Final = 0.5
 COLUMNS: Final = (
     *("at", "2xx", "3xx", "4xx", "5xx", "p50_ms", "p99_ms"),
     *("connections", "bytes_in", "bytes_out", "queue"),
 )
-CLASSES: Final = COLUMNS[1:5]
+STATUS_CLASSES: Final = COLUMNS[1:5]
 
 Plain = dict[str, Any]
 
 
-class Moment(NamedTuple):
+class CounterSample(NamedTuple):
     """A sample of all counters. `at` is monotonic time, in seconds."""
 
     at: float
-    reading: Reading
+    reading: MetricsSnapshot
 
-    def since(self, now: Reading, name: str, *labels: str) -> dict[tuple[str, ...], float]:
+    def deltas_since(
+        self, now: MetricsSnapshot, name: str, *labels: str
+    ) -> dict[tuple[str, ...], float]:
         """Return a counter's increase since this sample, grouped by `labels`, omitting zeros."""
-        before = self.reading.by(name, *labels)
-        grown = {key: count - before.get(key, 0) for key, count in now.by(name, *labels).items()}
-        return {key: more for key, more in grown.items() if more > 0}
+        before = self.reading.sum_by(name, *labels)
+        deltas = {
+            key: count - before.get(key, 0) for key, count in now.sum_by(name, *labels).items()
+        }
+        return {key: more for key, more in deltas.items() if more > 0}
 
 
-class Span(NamedTuple):
+class SampleInterval(NamedTuple):
     """The interval between two samples."""
 
-    before: Moment
-    now: Moment
+    before: CounterSample
+    now: CounterSample
 
     @property
     def seconds(self) -> float:
@@ -52,10 +58,10 @@ class Span(NamedTuple):
 
     def rates(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
         """Return a counter's rate per second, grouped by `labels`."""
-        before = self.before.reading.by(name, *labels)
+        before = self.before.reading.sum_by(name, *labels)
         return {
             key: max(0.0, count - before.get(key, 0)) / self.seconds
-            for key, count in self.now.reading.by(name, *labels).items()
+            for key, count in self.now.reading.sum_by(name, *labels).items()
         }
 
     def rate(self, name: str) -> float:
@@ -65,23 +71,26 @@ class Span(NamedTuple):
     def latency(self, **labels: str) -> Plain:
         """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
         before = self.before.reading.histogram(REQUEST, **labels)
-        took = self.now.reading.histogram(REQUEST, **labels).minus(before)
-        return {"p50_ms": millis(took.quantile(0.5)), "p99_ms": millis(took.quantile(0.99))}
+        durations = self.now.reading.histogram(REQUEST, **labels).minus(before)
+        return {
+            "p50_ms": to_millis(durations.quantile(0.5)),
+            "p99_ms": to_millis(durations.quantile(0.99)),
+        }
 
 
-def classes_of(rates: dict[tuple[str, ...], float]) -> Plain:
+def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> Plain:
     """Sum rates by status class. The last element of each key is the status code or class."""
     found: Counter[str] = Counter()
     for key, rate in rates.items():
         found[f"{key[-1][:1]}xx"] += rate  # type: ignore[assignment]
-    return {each: round(found[each], 2) for each in CLASSES}
+    return {each: round(found[each], 2) for each in STATUS_CLASSES}
 
 
-def traffic_in(span: Span) -> Plain:
+def traffic_rates(span: SampleInterval) -> Plain:
     """Return instance-wide rates per second, and the current connection and queue counts."""
     now = span.now.reading
     return {
-        **classes_of(span.rates("lb_requests_total", "code")),
+        **rates_by_status_class(span.rates("lb_requests_total", "code")),
         "http2": round(span.rate("lb_http2_streams_total"), 2),
         "connections": int(now.total("lb_connections")),
         "bytes_in": round(span.rate("lb_request_bytes_total")),
@@ -90,36 +99,40 @@ def traffic_in(span: Span) -> Plain:
     }
 
 
-class History:
+class TrafficHistory:
     """The last hour of traffic, one point per ten seconds, and the latest counter samples."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
         self.points: deque[tuple[Any, ...]] = deque(maxlen=POINTS_MAX)
-        self.newest: Moment | None = None
-        self.before: Moment | None = None  # The sample before `newest`.
+        self.newest: CounterSample | None = None
+        self.previous: CounterSample | None = None  # The sample before `newest`.
 
     async def run(self) -> None:
         """Record points until cancelled."""
         while True:
-            await beside(self.turn, self._instance)
-            await asyncio.sleep(POINT_SECONDS)
+            await with_counters(self.take_sample, self._instance)
+            await asyncio.sleep(POINT_INTERVAL_S)
 
-    def turn(self, reading: Reading) -> None:
+    def take_sample(self, reading: MetricsSnapshot) -> None:
         """Record the next point. The first reading only sets the baseline."""
-        before, self.newest = self.newest, Moment(monotonic(), reading)
-        self.before = before
+        before, self.newest = self.newest, CounterSample(monotonic(), reading)
+        self.previous = before
         if before is not None:
-            self.points.append(_point(Span(before, self.newest)))
+            self.points.append(_history_point(SampleInterval(before, self.newest)))
 
-    def to_plain(self, now: Moment) -> Plain:
+    def to_dict(self, now: CounterSample) -> Plain:
         """Return all points, oldest first. Just after startup, include the partial interval."""
         points = list(self.points)
-        if len(points) < FEW and self.newest is not None and now.at - self.newest.at >= BEGUN_S:
-            points.append(_point(Span(self.newest, now)))
-        return {"interval_s": POINT_SECONDS, "columns": COLUMNS, "points": points}
+        if (
+            len(points) < POINTS_MIN
+            and self.newest is not None
+            and now.at - self.newest.at >= PARTIAL_MIN_S
+        ):
+            points.append(_history_point(SampleInterval(self.newest, now)))
+        return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points}
 
 
-def _point(span: Span) -> tuple[Any, ...]:
-    point = {"at": round(wall_time(), 1), **traffic_in(span), **span.latency()}
+def _history_point(span: SampleInterval) -> tuple[Any, ...]:
+    point = {"at": round(wall_time(), 1), **traffic_rates(span), **span.latency()}
     return tuple(point[column] for column in COLUMNS)

@@ -15,7 +15,7 @@ from lb.balance.balancer import Balancer, C, Candidate
 from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.least_requests import LeastRequests
 from lb.balance.peak_ewma import PeakEwma
-from lb.balance.plugin_balancer import guarded
+from lb.balance.plugin_balancer import make_plugin_balancer
 from lb.balance.random_choice import RandomChoice
 from lb.balance.round_robin import RoundRobin
 from lb.balance.two_choices import TwoChoices
@@ -23,7 +23,7 @@ from lb.balance.two_choices import TwoChoices
 if TYPE_CHECKING:
     import random
 
-__all__ = ["POLICIES", "Balancer", "Candidate", "make"]
+__all__ = ["POLICIES", "Balancer", "Candidate", "make_balancer"]
 
 POLICIES: Final[dict[str, type[Balancer[Candidate]]]] = {
     "round_robin": RoundRobin,
@@ -33,15 +33,15 @@ POLICIES: Final[dict[str, type[Balancer[Candidate]]]] = {
     "hash": ConsistentHash,
     "peak_ewma": PeakEwma,
 }
-NO_OTHERS: Final[Mapping[str, Any]] = MappingProxyType({})
+NO_PLUGIN_POLICIES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 
-def make(
+def make_balancer(
     policy: str,
     candidates: Sequence[C],
     rng: random.Random,
     before: Balancer[C] | None = None,
-    others: Mapping[str, type[Balancer[C]]] = NO_OTHERS,
+    plugin_policies: Mapping[str, type[Balancer[C]]] = NO_PLUGIN_POLICIES,
 ) -> Balancer[C]:
     """
     Create a balancer for candidates that are all eligible for traffic.
@@ -52,10 +52,10 @@ def make(
         rng: The random source.
         before: The balancer being replaced. Candidates that remain keep their position and
             statistics.
-        others: Algorithms provided by plugins, by name.
+        plugin_policies: Algorithms provided by plugins, by name.
     """
-    own: Any = POLICIES.get(policy)
-    if own is None:
-        return guarded(others.get(policy), candidates, rng, before)
-    made: Balancer[C] = own(candidates, rng, before)
-    return made
+    builtin: Any = POLICIES.get(policy)
+    if builtin is None:
+        return make_plugin_balancer(plugin_policies.get(policy), candidates, rng, before)
+    balancer: Balancer[C] = builtin(candidates, rng, before)
+    return balancer

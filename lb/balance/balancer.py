@@ -81,7 +81,7 @@ class Balancer(Generic[C]):
         """Called with the duration of a request, in seconds."""
 
 
-def name_of(candidate: C) -> tuple[str, str]:
+def candidate_id(candidate: C) -> tuple[str, str]:
     """Return the identity of a candidate, which is stable when the balancer is rebuilt."""
     return candidate.key, candidate.address
 
@@ -101,7 +101,7 @@ def first_untried(candidates: Sequence[C], start: int, tried: Container[C]) -> C
     return None
 
 
-def edges_by_weight(candidates: Sequence[C]) -> list[float]:
+def cumulative_weights(candidates: Sequence[C]) -> list[float]:
     """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]

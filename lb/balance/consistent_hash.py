@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # longer to build.
 SLOTS: Final = 1 << 13
 LAST_SLOT: Final = SLOTS - 1
-CLAIMS_A_ROUND: Final = 3  # total claims per slot and round; e**-3 of the slots get none
+CLAIMS_PER_ROUND: Final = 3  # total claims per slot and round; e**-3 of the slots get none
 PROBES_MAX: Final = 8
 
 
@@ -41,13 +41,13 @@ class ConsistentHash(Balancer[C]):
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._bits = rng.getrandbits
-        named = sorted(zip(identities(candidates), candidates, strict=True), key=lambda one: one[0])
+        named = sorted(zip(hash_seeds(candidates), candidates, strict=True), key=lambda one: one[0])
         self._candidates = [candidate for _, candidate in named]
         self._weights = {identity: candidate.weight for identity, candidate in named}
         if isinstance(before, ConsistentHash) and before._weights == self._weights:
             self._owners: Sequence[int] = before._owners
         else:
-            self._owners = owners_of_slots(self._weights)
+            self._owners = build_slot_table(self._weights)
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         """Return the owner of `key`, or a deterministic alternative if it has been tried."""
@@ -58,9 +58,9 @@ class ConsistentHash(Balancer[C]):
         candidate = self._candidates[self._owners[mixed >> 32 & LAST_SLOT]]
         if candidate not in tried:
             return candidate
-        return self._pick_other(mixed, tried, key, now)
+        return self._pick_untried(mixed, tried, key, now)
 
-    def _pick_other(self, mixed: int, tried: Container[C], key: bytes, now: float) -> C | None:
+    def _pick_untried(self, mixed: int, tried: Container[C], key: bytes, now: float) -> C | None:
         """Probe further slots, deterministically per key, to spread failover across all others."""
         number = 0
         for _ in range(PROBES_MAX):
@@ -75,7 +75,7 @@ class ConsistentHash(Balancer[C]):
         return other
 
 
-def owners_of_slots(weights: Mapping[bytes, int]) -> Sequence[int]:
+def build_slot_table(weights: Mapping[bytes, int]) -> Sequence[int]:
     """
     Return, for each slot, the index of its owner in `weights`.
 
@@ -85,10 +85,10 @@ def owners_of_slots(weights: Mapping[bytes, int]) -> Sequence[int]:
     if len(weights) < 2:
         return bytes(SLOTS)
     owners, earliest = [0] * SLOTS, [inf] * SLOTS
-    seen, span = 0.0, CLAIMS_A_ROUND * SLOTS / sum(weights.values())
+    seen, span = 0.0, CLAIMS_PER_ROUND * SLOTS / sum(weights.values())
     while max(earliest) >= seen:  # Stop once no later claim can win a slot.
         until = seen + span
-        for place, (identity, weight) in enumerate(weights.items()):
+        for index, (identity, weight) in enumerate(weights.items()):
             first, end = int(seen * weight), int(until * weight) + 1
             claims = unpack_from(f"<{end - first}H", shake_128(identity).digest(2 * end), 2 * first)
             offset = crc32(identity) / 2**32  # breaks ties between equal weights
@@ -97,12 +97,12 @@ def owners_of_slots(weights: Mapping[bytes, int]) -> Sequence[int]:
                 if earliest[slot] >= seen:
                     time = (nth + offset) / weight
                     if time < earliest[slot]:
-                        owners[slot], earliest[slot] = place, time
+                        owners[slot], earliest[slot] = index, time
         seen = until
     return owners
 
 
-def identities(candidates: Sequence[C]) -> list[bytes]:
+def hash_seeds(candidates: Sequence[C]) -> list[bytes]:
     """
     Return the hash seed of each candidate, which is its key and independent of its address.
 

@@ -10,36 +10,36 @@ from __future__ import annotations
 
 from typing import Final
 
-KEPT_S: Final = 0.25  # minimum hold time per consecutive failure
-KEPT_S_MAX: Final = 30.0
+HOLD_S: Final = 0.25  # minimum hold time per consecutive failure
+HOLD_S_MAX: Final = 30.0
 
 
-class FailedPlaces:
+class FailurePenalty:
     """The slots held by one endpoint's failed requests. Each is held for one to two periods."""
 
-    __slots__ = ("_due", "_newest", "count")
+    __slots__ = ("_newest", "_period_end", "count")
 
     def __init__(self) -> None:
         self.count = 0
         self._newest = 0  # slots added during the current period
-        self._due = 0.0  # the end of the current period
+        self._period_end = 0.0  # the end of the current period
 
-    def keep(self, in_a_row: int, now: float) -> None:
-        """Hold a slot for a failed request. `in_a_row` is the number of consecutive failures."""
+    def add_failure(self, streak: int, now: float) -> None:
+        """Hold a slot for a failed request. `streak` is the number of consecutive failures."""
         if not self.count:
-            self._due = now + _span(in_a_row)
+            self._period_end = now + _hold_time(streak)
         self.count += 1
         self._newest += 1
 
-    def free(self, in_a_row: int, now: float) -> int:
+    def release_expired(self, streak: int, now: float) -> int:
         """Release the slots whose hold time has passed, and return their number."""
-        if now < self._due:
+        if now < self._period_end:
             return 0
         freed = self.count - self._newest
         self.count, self._newest = self._newest, 0
-        self._due = now + _span(in_a_row)
+        self._period_end = now + _hold_time(streak)
         return freed
 
 
-def _span(in_a_row: int) -> float:
-    return min(KEPT_S * max(in_a_row, 1), KEPT_S_MAX)
+def _hold_time(streak: int) -> float:
+    return min(HOLD_S * max(streak, 1), HOLD_S_MAX)

@@ -19,7 +19,7 @@ UNDECIDED_INTERVAL_S: Final = 1.0  # longest check interval while the status may
 JITTER: Final = 0.2
 
 
-class Checkup:
+class HealthState:
     """
     The health status of one endpoint, with rise/fall hysteresis.
 
@@ -34,18 +34,18 @@ class Checkup:
         "down_s",
         "fall",
         "last_ok",
-        "proven",
         "reason",
         "rise",
         "state",
         "streak",
+        "was_healthy",
     )
 
     def __init__(self, rise: int, fall: int, state: Health = Health.CHECKING) -> None:
         self.rise = rise
         self.fall = fall
         self.state = state
-        self.proven = state is Health.HEALTHY  # It has been healthy since it entered service.
+        self.was_healthy = state is Health.HEALTHY  # It has been healthy since it entered service.
         self.streak = 0  # consecutive checks that contradict the status
         self.last_ok: bool | None = None
         self.reason = ""  # from the last check
@@ -65,7 +65,7 @@ class Checkup:
         if self.state is Health.UNHEALTHY and self.changed_at is not None:
             self.down_s += max(0.0, now - self.changed_at)
         self.state = Health.HEALTHY if ok else Health.UNHEALTHY
-        self.proven = self.proven or ok
+        self.was_healthy = self.was_healthy or ok
         self.streak = 0
         self.changed_at = now
         return True
@@ -73,12 +73,12 @@ class Checkup:
     def note_out_of_service(self) -> None:
         """Treat a failing endpoint as new: it takes no traffic, so no capacity was lost with it."""
         if self.state is Health.UNHEALTHY:
-            self.proven = False
+            self.was_healthy = False
 
     @property
-    def verdict(self) -> Health:
+    def effective_state(self) -> Health:
         """The health status that workers use: `state`, with new endpoints told apart."""
-        starting = self.state is Health.UNHEALTHY and not self.proven
+        starting = self.state is Health.UNHEALTHY and not self.was_healthy
         return Health.STARTING if starting else self.state
 
     @property
@@ -92,7 +92,7 @@ class Checkup:
             interval = min(interval, UNDECIDED_INTERVAL_S)
         return interval * rng.uniform(1 - JITTER, 1 + JITTER)
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the state as a JSON-compatible dict. `rise` and `fall` come from the config."""
         return {
             "state": str(self.state),
@@ -102,25 +102,25 @@ class Checkup:
             "checked_at": self.checked_at,
             "changed_at": self.changed_at,
             "down_s": self.down_s,
-            "proven": self.proven,
+            "proven": self.was_healthy,
         }
 
     @classmethod
-    def from_plain(cls, plain: dict[str, Any], rise: int, fall: int) -> Checkup:
-        """Restore the result of `to_plain`, using the current `rise` and `fall`."""
-        checkup = cls(rise, fall, Health(plain["state"]))
-        checkup.streak = plain["streak"]
-        checkup.last_ok = plain["last_ok"]
-        checkup.reason = plain["reason"]
-        checkup.checked_at = plain["checked_at"]
-        checkup.changed_at = plain["changed_at"]
-        checkup.down_s = plain.get("down_s", 0.0)  # Older controllers did not record it.
-        checkup.proven = plain.get("proven", checkup.decided)
-        return checkup
+    def from_dict(cls, data: dict[str, Any], rise: int, fall: int) -> HealthState:
+        """Restore the result of `to_dict`, using the current `rise` and `fall`."""
+        health = cls(rise, fall, Health(data["state"]))
+        health.streak = data["streak"]
+        health.last_ok = data["last_ok"]
+        health.reason = data["reason"]
+        health.checked_at = data["checked_at"]
+        health.changed_at = data["changed_at"]
+        health.down_s = data.get("down_s", 0.0)  # Older controllers did not record it.
+        health.was_healthy = data.get("proven", health.decided)
+        return health
 
 
-class Judged(Protocol):
-    """The endpoint attributes that `eligible` needs in addition to health."""
+class EndpointLike(Protocol):
+    """The endpoint attributes that `eligible_endpoints` needs in addition to health."""
 
     @property
     def weight(self) -> int:
@@ -135,16 +135,16 @@ class Judged(Protocol):
         """Whether the endpoint is used only when no primary is available."""
 
 
-E = TypeVar("E", bound=Judged)
+E = TypeVar("E", bound=EndpointLike)
 
 _UP: Final = frozenset({Health.HEALTHY, Health.UNCHECKED})
 
 
-def eligible(
+def eligible_endpoints(
     endpoints: Sequence[tuple[E, Health]],
     panic: float,
     ejected: Collection[E] = (),
-    before: Collection[E] = (),
+    previous: Collection[E] = (),
 ) -> tuple[list[E], bool]:
     """
     Return the endpoints that receive new requests, and whether panic mode is on.
@@ -161,27 +161,28 @@ def eligible(
     Args:
         panic: If less than this fraction of the tier's weight is usable (neither failing nor
             ejected), health is ignored, because the remainder could not carry the load.
-        before: The previously eligible endpoints, which stay eligible while `checking`. Otherwise,
+        previous: The previously eligible endpoints, which stay eligible while `checking`.
+            Otherwise,
             after a start or a change of check, the first endpoint to pass would get all traffic,
             even if it is a backup.
     """
     ejected = frozenset(ejected)  # Both collections may have thousands of items.
-    active = [(endpoint, health) for endpoint, health in endpoints if _takes(endpoint)]
-    well = [
+    active = [(endpoint, health) for endpoint, health in endpoints if _accepts_traffic(endpoint)]
+    healthy = [
         endpoint
         for endpoint, health in active
-        if health in _UP or (health is Health.CHECKING and endpoint in before)
+        if health in _UP or (health is Health.CHECKING and endpoint in previous)
     ]
-    chosen = [endpoint for endpoint in well if endpoint not in ejected] if ejected else well
+    chosen = [endpoint for endpoint in healthy if endpoint not in ejected] if ejected else healthy
     if not chosen:
         chosen = [
             endpoint
             for endpoint, health in active
             if health is Health.CHECKING and endpoint not in ejected
         ]
-    chosen = chosen or well
+    chosen = chosen or healthy
     if chosen:
-        in_use = {*chosen, *well}
+        in_use = {*chosen, *healthy}
         active = [
             (endpoint, health)
             for endpoint, health in active
@@ -201,5 +202,5 @@ def eligible(
     return chosen, False
 
 
-def _takes(endpoint: Judged) -> bool:
+def _accepts_traffic(endpoint: EndpointLike) -> bool:
     return endpoint.state is State.ACTIVE and endpoint.weight > 0

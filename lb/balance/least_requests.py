@@ -13,7 +13,7 @@ from collections.abc import Container, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, ClassVar, Final, Generic
 
-from lb.balance.balancer import Balancer, C, name_of
+from lb.balance.balancer import Balancer, C, candidate_id
 
 if TYPE_CHECKING:
     import random
@@ -22,14 +22,14 @@ STALE_PER_CANDIDATE_MAX: Final = 4
 TURNS_SAVED_MAX: Final = 8  # most turns that a busy candidate may make up later, to limit bursts
 
 
-class _Standing(Generic[C]):
+class _CandidateState(Generic[C]):
     """The scheduling state of one candidate."""
 
-    __slots__ = ("candidate", "load", "number", "turn", "turn_step")
+    __slots__ = ("candidate", "index", "load", "turn", "turn_step")
 
-    def __init__(self, candidate: C, number: int, turn: float) -> None:
+    def __init__(self, candidate: C, index: int, turn: float) -> None:
         self.candidate = candidate
-        self.number = number  # tie-breaker
+        self.index = index  # tie-breaker
         self.turn = turn
         self.turn_step = 1 / candidate.weight
         self.load = self.load_with_one_more()  # the value in its latest load heap entry
@@ -38,7 +38,7 @@ class _Standing(Generic[C]):
         return (self.candidate.in_flight + 1) * self.turn_step
 
 
-_Entry = tuple[float, int, _Standing[C]]
+_Entry = tuple[float, int, _CandidateState[C]]
 
 
 class LeastRequests(Balancer[C]):
@@ -49,28 +49,28 @@ class LeastRequests(Balancer[C]):
     it reaches the top. Only a decrease in load is pushed immediately.
     """
 
-    __slots__ = ("_by_load", "_by_turn", "_loads_max", "_standings")
+    __slots__ = ("_by_load", "_by_turn", "_loads_max", "_states")
 
     counts: ClassVar[bool] = True
 
     def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
-        known = before.turns() if isinstance(before, LeastRequests) else {}
+        known = before.next_turns() if isinstance(before, LeastRequests) else {}
         now = min(known.values(), default=0.0)
-        self._standings: dict[C, _Standing[C]] = {}
-        for number, one in enumerate(candidates):
-            turn = known.get(name_of(one))
+        self._states: dict[C, _CandidateState[C]] = {}
+        for index, one in enumerate(candidates):
+            turn = known.get(candidate_id(one))
             if turn is None:
                 turn = now + rng.random() / one.weight
-            self._standings[one] = _Standing(one, number, turn)
+            self._states[one] = _CandidateState(one, index, turn)
         self._by_turn: list[_Entry[C]] = [
-            (standing.turn, standing.number, standing) for standing in self._standings.values()
+            (state.turn, state.index, state) for state in self._states.values()
         ]
         heapify(self._by_turn)
         self._by_load: list[_Entry[C]] = []
         self._loads_max = STALE_PER_CANDIDATE_MAX * len(candidates)
-        self._enter_all_loads()
+        self._rebuild_load_heap()
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         """Return the next candidate; call `on_request_start` if it gets the request."""
@@ -79,101 +79,99 @@ class LeastRequests(Balancer[C]):
             return None
         candidate = due.candidate
         if candidate in tried:
-            return self._pick_other(tried, key, now)
+            return self._pick_untried(tried, key, now)
         busy = candidate.in_flight
         if busy > 0:
             idlest = self._first_by_load()
             if idlest.candidate in tried:
-                return self._pick_idlest(due, tried)
+                return self._pick_least_loaded(due, tried)
             if idlest.load <= busy * due.turn_step:
                 return idlest.candidate
         return candidate
 
     def on_request_start(self, candidate: C) -> None:
         """Advance the candidate's turn."""
-        standing = self._standings.get(candidate)
-        if standing is None:
+        state = self._states.get(candidate)
+        if state is None:
             if self._backups is not None:
                 self._backups.on_request_start(candidate)
             return
         due = self._first_by_turn()
         assert due is not None, "internal error: least_requests selected no backend"
-        if due is not standing:
-            due.turn = max(due.turn, standing.turn - TURNS_SAVED_MAX * due.turn_step)
-        standing.turn += standing.turn_step
+        if due is not state:
+            due.turn = max(due.turn, state.turn - TURNS_SAVED_MAX * due.turn_step)
+        state.turn += state.turn_step
 
     def on_request_end(self, candidate: C) -> None:
         """Push the candidate's reduced load, unless the heap already has a lower entry for it."""
-        standing = self._standings.get(candidate)
-        if standing is None:
+        state = self._states.get(candidate)
+        if state is None:
             if self._backups is not None:
                 self._backups.on_request_end(candidate)
             return
-        load = standing.load_with_one_more()
-        if load < standing.load:
-            standing.load = load
-            heappush(self._by_load, (load, standing.number, standing))
+        load = state.load_with_one_more()
+        if load < state.load:
+            state.load = load
+            heappush(self._by_load, (load, state.index, state))
             if len(self._by_load) > self._loads_max:
                 # The rebuild is amortised over several requests per candidate.
-                self._enter_all_loads()
+                self._rebuild_load_heap()
 
-    def turns(self) -> dict[tuple[str, str], float]:
+    def next_turns(self) -> dict[tuple[str, str], float]:
         """Return the next turn of every candidate, including backups."""
         backups = self._backups
-        known = backups.turns() if isinstance(backups, LeastRequests) else {}
-        known.update((name_of(one), standing.turn) for one, standing in self._standings.items())
+        known = backups.next_turns() if isinstance(backups, LeastRequests) else {}
+        known.update((candidate_id(one), state.turn) for one, state in self._states.items())
         return known
 
-    def _first_by_turn(self) -> _Standing[C] | None:
+    def _first_by_turn(self) -> _CandidateState[C] | None:
         heap = self._by_turn
         while heap:
-            turn, number, standing = heap[0]
-            if turn == standing.turn:
-                return standing
-            heapreplace(heap, (standing.turn, number, standing))
+            turn, index, state = heap[0]
+            if turn == state.turn:
+                return state
+            heapreplace(heap, (state.turn, index, state))
         return None
 
-    def _first_by_load(self) -> _Standing[C]:
+    def _first_by_load(self) -> _CandidateState[C]:
         heap = self._by_load
         while True:
-            entered, number, standing = heap[0]
-            if entered != standing.load:
+            entered, index, state = heap[0]
+            if entered != state.load:
                 heappop(heap)  # superseded by a newer entry
                 continue
-            load = standing.load_with_one_more()
+            load = state.load_with_one_more()
             if load <= entered:
-                return standing
-            standing.load = load
-            heapreplace(heap, (load, number, standing))
+                return state
+            state.load = load
+            heapreplace(heap, (load, index, state))
 
-    def _enter_all_loads(self) -> None:
-        for standing in self._standings.values():
-            standing.load = standing.load_with_one_more()
-        self._by_load = [
-            (standing.load, standing.number, standing) for standing in self._standings.values()
-        ]
+    def _rebuild_load_heap(self) -> None:
+        for state in self._states.values():
+            state.load = state.load_with_one_more()
+        self._by_load = [(state.load, state.index, state) for state in self._states.values()]
         heapify(self._by_load)
 
-    def _pick_other(self, tried: Container[C], key: bytes, now: float) -> C | None:
+    def _pick_untried(self, tried: Container[C], key: bytes, now: float) -> C | None:
         """Select among untried candidates by temporarily popping the tried ones off the heap."""
-        aside = []
+        popped = []
         while (due := self._first_by_turn()) is not None and due.candidate in tried:
-            aside.append(heappop(self._by_turn))
+            popped.append(heappop(self._by_turn))
         if due is None:
             found = None if self._backups is None else self._backups.pick(tried, key, now)
         elif due.candidate.in_flight > 0:
-            found = self._pick_idlest(due, tried)
+            found = self._pick_least_loaded(due, tried)
         else:
             found = due.candidate
-        for entry in aside:
+        for entry in popped:
             heappush(self._by_turn, entry)
         return found
 
-    def _pick_idlest(self, due: _Standing[C], tried: Container[C]) -> C:
-        aside = []
+    def _pick_least_loaded(self, due: _CandidateState[C], tried: Container[C]) -> C:
+        popped = []
         while (idlest := self._first_by_load()).candidate in tried:
-            aside.append(heappop(self._by_load))
-        for entry in aside:
+            popped.append(heappop(self._by_load))
+        for entry in popped:
             heappush(self._by_load, entry)
         if idlest.load <= due.candidate.in_flight * due.turn_step:
             return idlest.candidate

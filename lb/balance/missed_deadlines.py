@@ -26,13 +26,13 @@ PATHS_MAX: Final = 256
 _ABORTS: Final = frozenset({Failure.CLOSED, Failure.RESET, Failure.STREAM})
 
 
-def is_missed(end: Failure | int, waited: float, timeout: float) -> bool:
-    """Whether an attempt that ended with `end` after `waited` seconds ran into `timeout`."""
+def is_deadline_missed(outcome: Failure | int, waited: float, timeout: float) -> bool:
+    """Whether an attempt that ended with `outcome` after `waited` seconds ran into `timeout`."""
     if waited < timeout * MARGIN:
         return False
-    if isinstance(end, Failure):
-        return end in _ABORTS and waited < timeout + LATE_S
-    return end >= 500
+    if isinstance(outcome, Failure):
+        return outcome in _ABORTS and waited < timeout + LATE_S
+    return outcome >= 500
 
 
 class MissedDeadlines:
@@ -41,28 +41,30 @@ class MissedDeadlines:
     __slots__ = ("_met", "watching_until")
 
     def __init__(self) -> None:
-        self.watching_until = 0.0  # Until this time, callers must report successes to `met`.
+        self.watching_until = (
+            0.0  # Until this time, callers must report successes to `record_success`.
+        )
         # Path checksum -> (endpoint that last served it, that request's timeout, time).
         self._met: dict[int, tuple[str, float, float]] = {}
 
-    def met(self, endpoint: str, path: bytes, timeout: float, now: float) -> None:
+    def record_success(self, endpoint: str, path: bytes, timeout: float, now: float) -> None:
         """Record that an endpoint served a request within the client's `timeout`, in seconds."""
         if len(self._met) >= PATHS_MAX:
             self._met.clear()
         self._met[crc32(path)] = endpoint, timeout, now
 
-    def excuses(
-        self, endpoint: str, path: bytes, timeout: float, now: float, *, end: Failure | int
+    def is_miss_excused(
+        self, endpoint: str, path: bytes, timeout: float, now: float, *, outcome: Failure | int
     ) -> bool:
         """Record a missed deadline. Return False if it counts against the endpoint."""
         self.watching_until = now + EVIDENCE_S
         found = self._met.get(crc32(path))
         if found is None:
             return True
-        other, sufficed, when = found
+        other, met_timeout, when = found
         if other == endpoint:  # It serves some requests for this path, so the request is the cause.
             del self._met[crc32(path)]
             return True
-        if end == 504 and timeout < HUNG_S:
+        if outcome == 504 and timeout < HUNG_S:
             return True
-        return now > when + EVIDENCE_S or timeout < sufficed * MARGIN
+        return now > when + EVIDENCE_S or timeout < met_timeout * MARGIN

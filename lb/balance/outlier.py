@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 EJECT_MAX_S: Final = 300.0  # before jitter
 JITTER: Final = 0.25  # so that endpoints ejected together do not return together
-FORGIVEN_S: Final = 300.0  # time back in service after which the ejection count resets
-TRIAL_PATIENCE_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
+EJECTION_RESET_S: Final = 300.0  # time back in service after which the ejection count resets
+TRIAL_DELAY_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
 UNSAFE_AFTER_S: Final = 5.0  # how long a trial waits for a request that can be retried
 STATUS: Final = "status"
 FAILURES_MAX: Final = 1000  # the most consecutive failures that a rule may require
@@ -67,12 +67,12 @@ class Ejection:
     cause: str
     slot: int
 
-    def trial_due(self, slot: int, now: float) -> bool:
+    def is_trial_due(self, slot: int, now: float) -> bool:
         """Whether worker `slot` should send a trial request. The reporting worker goes first."""
-        patience = 0.0 if slot == self.slot else TRIAL_PATIENCE_S
-        return now >= self.until + patience
+        delay = 0.0 if slot == self.slot else TRIAL_DELAY_S
+        return now >= self.until + delay
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the ejection as a JSON-compatible dict."""
         return asdict(self)
 
@@ -80,7 +80,7 @@ class Ejection:
 Ejected = Mapping[str, Mapping[str, Ejection]]  # By upstream, then by `Endpoint.id`.
 
 
-def why_not(
+def ejection_refusal(
     address: str, pool: Mapping[str, bool], ejected: Collection[str], ejected_max: float
 ) -> str:
     """
@@ -94,7 +94,9 @@ def why_not(
         return "it receives no traffic"
     if ejected_max <= 0:
         return "outlier.ejected_max is 0%"
-    if not any(well and other not in ejected for other, well in pool.items() if other != address):
+    if not any(
+        healthy and other not in ejected for other, healthy in pool.items() if other != address
+    ):
         return "it is the last healthy backend"
     count = sum(other in pool for other in ejected if other != address)
     if count and count + 1 > int(ejected_max * len(pool) + 1e-9):
@@ -108,7 +110,7 @@ class Ejections:
     """The current ejections of one upstream, and the history of those that have ended."""
 
     def __init__(self) -> None:
-        self.standing: dict[str, Ejection] = {}
+        self.active: dict[str, Ejection] = {}
         self._ended: dict[str, tuple[int, float]] = {}  # (ejection count, time the last one ended)
 
     def eject(
@@ -128,55 +130,55 @@ class Ejections:
         If the endpoint is already ejected, nothing changes until its trial is due. After that, this
         call means that the trial failed, and a longer ejection starts.
         """
-        standing = self.standing.get(address)
-        if standing is not None and now < standing.until:
-            return standing
-        if standing is not None:
-            times = standing.times + 1
+        current = self.active.get(address)
+        if current is not None and now < current.until:
+            return current
+        if current is not None:
+            times = current.times + 1
         else:
-            if refusal := why_not(address, pool, self.standing, rule.ejected_max):
+            if refusal := ejection_refusal(address, pool, self.active, rule.ejected_max):
                 return refusal
             times, ended = self._ended.pop(address, (0, now))
-            times = 1 if now - ended >= FORGIVEN_S else times + 1
+            times = 1 if now - ended >= EJECTION_RESET_S else times + 1
         seconds = min(rule.eject * times, max(EJECT_MAX_S, rule.eject))
         until = now + seconds * (1 + rng.uniform(0.0, JITTER))
-        made = self.standing[address] = Ejection(now, until, times, cause, slot)
-        return made
+        ejection = self.active[address] = Ejection(now, until, times, cause, slot)
+        return ejection
 
-    def end(self, address: str, now: float) -> Ejection | None:
+    def uneject(self, address: str, now: float) -> Ejection | None:
         """Return an endpoint to service, keeping its count. Return its ejection, if it had one."""
-        ejection = self.standing.pop(address, None)
+        ejection = self.active.pop(address, None)
         if ejection is not None:
             self._ended[address] = (ejection.times, now)
         return ejection
 
-    def keep(self, addresses: Collection[str]) -> bool:
+    def retain(self, addresses: Collection[str]) -> bool:
         """Forget endpoints that are not in `addresses`. Return True if any was ejected."""
         for address in self._ended.keys() - addresses:
             del self._ended[address]
-        gone = self.standing.keys() - addresses
-        for address in gone:
-            del self.standing[address]
-        return bool(gone)
+        removed = self.active.keys() - addresses
+        for address in removed:
+            del self.active[address]
+        return bool(removed)
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the state as a JSON-compatible dict."""
-        return {"standing": ejections_to_plain(self.standing), "ended": dict(self._ended)}
+        return {"standing": ejections_to_dict(self.active), "ended": dict(self._ended)}
 
     @classmethod
-    def from_plain(cls, plain: Mapping[str, Any]) -> Ejections:
-        """Restore the result of `to_plain`."""
-        made = cls()
-        made.standing = ejections_from_plain(plain["standing"])
-        made._ended = {address: (times, at) for address, (times, at) in plain["ended"].items()}
-        return made
+    def from_dict(cls, data: Mapping[str, Any]) -> Ejections:
+        """Restore the result of `to_dict`."""
+        ejections = cls()
+        ejections.active = ejections_from_dict(data["standing"])
+        ejections._ended = {address: (times, at) for address, (times, at) in data["ended"].items()}
+        return ejections
 
 
-def ejections_to_plain(ejections: Mapping[str, Ejection]) -> dict[str, Any]:
+def ejections_to_dict(ejections: Mapping[str, Ejection]) -> dict[str, Any]:
     """Convert ejections, keyed by address, to a JSON-compatible dict."""
-    return {address: each.to_plain() for address, each in ejections.items()}
+    return {address: each.to_dict() for address, each in ejections.items()}
 
 
-def ejections_from_plain(plain: Mapping[str, Any]) -> dict[str, Ejection]:
-    """Restore the result of `ejections_to_plain`."""
-    return {address: Ejection(**each) for address, each in plain.items()}
+def ejections_from_dict(data: Mapping[str, Any]) -> dict[str, Ejection]:
+    """Restore the result of `ejections_to_dict`."""
+    return {address: Ejection(**each) for address, each in data.items()}

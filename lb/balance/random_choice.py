@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C, edges_by_weight, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weights, first_untried
 
 if TYPE_CHECKING:
     import random
@@ -23,7 +23,7 @@ class RandomChoice(Balancer[C]):
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._candidates = candidates
-        self._edges = edges_by_weight(candidates)
+        self._edges = cumulative_weights(candidates)
         self._draw = rng.random
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
@@ -34,9 +34,9 @@ class RandomChoice(Balancer[C]):
         candidate = candidates[index]
         if candidate not in tried:
             return candidate
-        return self._pick_other(index, tried, key, now)
+        return self._pick_untried(index, tried, key, now)
 
-    def _pick_other(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
+    def _pick_untried(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
         # Redrawing preserves the other candidates' shares. It is bounded because most of them may
         # have been tried.
         for _ in range(REDRAWS_MAX):

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
-RETRIES_AT_LEAST: Final = 3  # the budget always allows this many concurrent retries
-DEATHS_S: Final = 10.0  # once per this interval, all in-flight requests may be retried
+RETRIES_MIN: Final = 3  # the budget always allows this many concurrent retries
+BURST_INTERVAL_S: Final = 10.0  # once per this interval, all in-flight requests may be retried
 REFUSALS_MAX: Final = 16  # limit on the attempts of a request that backends keep refusing
 REPLAY_BYTES_MAX: Final = 64 * 1024
 SAME_BACKEND_DELAY_S: Final = (0.025, 0.25)
@@ -48,12 +48,12 @@ _UNSENT: Final = frozenset(
         Failure.UNPROCESSED,
     }
 )
-_MAY_REPEAT: Final = frozenset(
+_RETRIABLE: Final = frozenset(
     {Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS}
 )
 
 
-class TryAgain(Enum):
+class RetryDecision(Enum):
     """A retry decision."""
 
     NO = "no"
@@ -63,7 +63,7 @@ class TryAgain(Enum):
 
 
 def may_retry(
-    failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, begun: bool
+    failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, responded: bool
 ) -> bool:
     """
     Whether it is safe to send the request again, ignoring the attempt limit and the budget.
@@ -73,51 +73,51 @@ def may_retry(
         wrote: At least one byte was written to the connection.
         idempotent: The request is idempotent.
         replayable: All body data that was sent is still buffered.
-        begun: Part of a response, including a 1xx, was sent to the client.
+        responded: Part of a response, including a 1xx, was sent to the client.
     """
-    if begun or not replayable:
+    if responded or not replayable:
         return False
-    if failure in _UNSENT or (not wrote and failure in _MAY_REPEAT):
+    if failure in _UNSENT or (not wrote and failure in _RETRIABLE):
         return True
-    return idempotent and failure in _MAY_REPEAT
+    return idempotent and failure in _RETRIABLE
 
 
-def judge(
+def decide_retry(
     failure: Failure,
-    ends: Sequence[str],
+    outcomes: Sequence[str],
     attempts: int,
     *,
     wrote: bool,
     idempotent: bool,
     replayable: bool,
-    begun: bool,
-) -> TryAgain:
+    responded: bool,
+) -> RetryDecision:
     """
     Decide whether to retry, ignoring the budget. See `may_retry` for the flags.
 
-    `ends` holds the outcome of every attempt so far, ending with `failure`, and `attempts` is the
-    configured limit. The first stale pooled connection is free, because it implies nothing about
-    the backend. A refused connection costs the backend nothing, so such a request may still go to
-    untried backends after `attempts` is used up.
+    `outcomes` holds the outcome of every attempt so far, ending with `failure`, and `attempts` is
+    the configured limit. The first stale pooled connection is free, because it implies nothing
+    about the backend. A refused connection costs the backend nothing, so such a request may still
+    go to untried backends after `attempts` is used up.
     """
     allowed = may_retry(
-        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, begun=begun
+        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=responded
     )
     if not allowed:
-        return TryAgain.NO
-    stale = sum(end == Failure.STALE.value for end in ends)
+        return RetryDecision.NO
+    stale = sum(outcome == Failure.STALE.value for outcome in outcomes)
     if failure is Failure.STALE and stale == 1:
-        return TryAgain.FREE
-    if failure is Failure.UNPROCESSED and len(ends) < REFUSALS_MAX:
-        return TryAgain.FREE
-    if len(ends) - min(stale, 1) < attempts:
-        return TryAgain.YES
-    if failure is Failure.REFUSED and len(ends) < REFUSALS_MAX:
-        return TryAgain.ELSEWHERE
-    return TryAgain.NO
+        return RetryDecision.FREE
+    if failure is Failure.UNPROCESSED and len(outcomes) < REFUSALS_MAX:
+        return RetryDecision.FREE
+    if len(outcomes) - min(stale, 1) < attempts:
+        return RetryDecision.YES
+    if failure is Failure.REFUSED and len(outcomes) < REFUSALS_MAX:
+        return RetryDecision.ELSEWHERE
+    return RetryDecision.NO
 
 
-# The metric label of each failure. `ANSWERS` has the response status if it is not 502.
+# The metric label of each failure. `FAILURE_STATUSES` has the response status if it is not 502.
 ERROR_KINDS: Final = {
     Failure.REFUSED: "connect",
     Failure.CONNECT_TIMEOUT: "connect",
@@ -132,7 +132,7 @@ ERROR_KINDS: Final = {
     Failure.STREAM: "reset",
     Failure.STATUS: "status",
 }
-ANSWERS: Final = {
+FAILURE_STATUSES: Final = {
     Failure.TIMEOUT: 504,
     Failure.CONNECT_TIMEOUT: 504,
     Failure.LIMITED: 503,
@@ -145,26 +145,26 @@ class RetryBudget:
     Limits one worker's concurrent retries for an upstream to a fraction of its active requests.
 
     A backend that dies may have been serving any number of those requests, and all of them should
-    be retried. Once per `DEATHS_S`, the budget therefore allows as many retries as there were
-    active requests, regardless of the fraction.
+    be retried. Once per `BURST_INTERVAL_S`, the budget therefore allows as many retries as there
+    were active requests, regardless of the fraction.
     """
 
-    __slots__ = ("_saved", "_since", "retrying", "share")
+    __slots__ = ("_burst", "_since", "ratio", "retrying")
 
-    def __init__(self, share: float) -> None:
-        self.share = share
+    def __init__(self, ratio: float) -> None:
+        self.ratio = ratio
         self.retrying = 0
-        self._saved = 0
+        self._burst = 0
         self._since = float("-inf")
 
-    def allows(self, active: int, now: float) -> bool:
+    def allows_retry(self, active: int, now: float) -> bool:
         """Whether the budget allows another retry, with `active` requests in flight."""
-        if now - self._since >= DEATHS_S:
+        if now - self._since >= BURST_INTERVAL_S:
             self._since = now
-            self._saved = active
-        return self._saved > 0 or self.retrying < max(RETRIES_AT_LEAST, int(active * self.share))
+            self._burst = active
+        return self._burst > 0 or self.retrying < max(RETRIES_MIN, int(active * self.ratio))
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Count a retry. The caller decrements `retrying` when it ends."""
         self.retrying += 1
-        self._saved -= 1
+        self._burst -= 1

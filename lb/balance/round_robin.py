@@ -13,20 +13,20 @@ from heapq import heapify, heapreplace
 from math import gcd
 from typing import TYPE_CHECKING, Final, Generic
 
-from lb.balance.balancer import Balancer, C, first_untried, name_of
+from lb.balance.balancer import Balancer, C, candidate_id, first_untried
 
 if TYPE_CHECKING:
     import random
 
-LAID_OUT_CANDIDATES_MAX: Final = 32
-LAID_OUT_TURNS_MAX: Final = 4096
-PASSES_MAX: Final = 32  # turns skipped for one request before weights are ignored
+SCHEDULE_CANDIDATES_MAX: Final = 32
+SCHEDULE_TURNS_MAX: Final = 4096
+SKIPS_MAX: Final = 32  # turns skipped for one request before weights are ignored
 
 
 class RoundRobin(Balancer[C]):
     """Follows the schedule. A rebuilt balancer resumes at its predecessor's position."""
 
-    __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_turns", "_weights")
+    __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_schedule", "_weights")
 
     def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
@@ -34,72 +34,72 @@ class RoundRobin(Balancer[C]):
         self._candidates = candidates
         # copied, since weights can change
         self._weights = weights = [one.weight for one in candidates]
-        self._turns: list[C] = []
-        self._classes: list[_Class[C]] = []
+        self._schedule: list[C] = []
+        self._classes: list[_WeightClass[C]] = []
         self._at = self._other_at = 0
-        due = before.due() if isinstance(before, RoundRobin) else {}
+        due = before.waits_by_candidate() if isinstance(before, RoundRobin) else {}
         divisor = gcd(*weights) or 1
         if not candidates:
             return
         if len(set(weights)) == 1:
-            self._turns = list(candidates)
-            self._at = soonest(candidates, due, rng)
+            self._schedule = list(candidates)
+            self._at = first_due_index(candidates, due, rng)
         elif (
-            len(candidates) > LAID_OUT_CANDIDATES_MAX
-            or sum(weights) // divisor > LAID_OUT_TURNS_MAX
+            len(candidates) > SCHEDULE_CANDIDATES_MAX
+            or sum(weights) // divisor > SCHEDULE_TURNS_MAX
         ):
-            self._classes = make_classes(candidates, due, rng)
-        elif isinstance(before, RoundRobin) and before._has(candidates, weights):
-            now = dict(zip(map(name_of, candidates), candidates, strict=True))
-            self._turns = [now[name_of(one)] for one in before._turns]
+            self._classes = build_weight_classes(candidates, due, rng)
+        elif isinstance(before, RoundRobin) and before._can_reuse_schedule(candidates, weights):
+            now = dict(zip(map(candidate_id, candidates), candidates, strict=True))
+            self._schedule = [now[candidate_id(one)] for one in before._schedule]
             self._at = before._at
         else:
-            order_of_turns = lay_out_turns([weight // divisor for weight in weights])
-            self._turns = [candidates[index] for index in order_of_turns]
-            self._at = nearest(self._turns, due, rng)
+            order_of_turns = smooth_schedule([weight // divisor for weight in weights])
+            self._schedule = [candidates[index] for index in order_of_turns]
+            self._at = best_resume_position(self._schedule, due, rng)
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        turns = self._turns
+        turns = self._schedule
         if turns:
             at = self._at
             candidate = turns[at]
             at += 1
             self._at = at if at < len(turns) else 0
         elif self._classes:
-            candidate = next_of_classes(self._classes)
+            candidate = pick_from_classes(self._classes)
         else:
             return None
         if candidate not in tried:
             return candidate
-        return self._pick_other(tried, key, now)
+        return self._pick_untried(tried, key, now)
 
-    def due(self) -> dict[tuple[str, str], float]:
+    def waits_by_candidate(self) -> dict[tuple[str, str], float]:
         """Return each candidate's wait for its next turn, as a fraction of its turn interval."""
-        if not self._turns:
-            return due_by_class(self._classes)
+        if not self._schedule:
+            return waits_by_class(self._classes)
         found: dict[tuple[str, str], float] = {}
-        count = len(self._turns)
+        count = len(self._schedule)
         total = sum(self._weights)
-        weights = dict(zip(map(name_of, self._candidates), self._weights, strict=True))
+        weights = dict(zip(map(candidate_id, self._candidates), self._weights, strict=True))
         for distance in range(count):
-            name = name_of(self._turns[(self._at + distance) % count])
+            name = candidate_id(self._schedule[(self._at + distance) % count])
             if name not in found:
                 found[name] = distance * weights[name] / total
                 if len(found) == len(weights):
                     break
         return found
 
-    def _has(self, candidates: Sequence[C], weights: Sequence[int]) -> bool:
+    def _can_reuse_schedule(self, candidates: Sequence[C], weights: Sequence[int]) -> bool:
         """Whether the precomputed schedule also fits these candidates and weights."""
         return (
-            bool(self._turns)
+            bool(self._schedule)
             and self._weights == weights
-            and list(map(name_of, self._candidates)) == list(map(name_of, candidates))
+            and list(map(candidate_id, self._candidates)) == list(map(candidate_id, candidates))
         )
 
-    def _pick_other(self, tried: Container[C], key: bytes, now: float) -> C | None:
+    def _pick_untried(self, tried: Container[C], key: bytes, now: float) -> C | None:
         """Skip the turns of tried candidates, which preserves the others' relative shares."""
-        for _ in range(PASSES_MAX):
+        for _ in range(SKIPS_MAX):
             candidate = self.pick()
             assert candidate is not None, "internal error: round robin has no available backend"
             if candidate not in tried:
@@ -114,7 +114,7 @@ class RoundRobin(Balancer[C]):
 # --- Precomputed schedule ---------------------------------------------------------------------
 
 
-def lay_out_turns(weights: Sequence[int]) -> list[int]:
+def smooth_schedule(weights: Sequence[int]) -> list[int]:
     """
     Return one cycle of the smooth schedule, in which each index occurs `weight` times.
 
@@ -133,41 +133,48 @@ def lay_out_turns(weights: Sequence[int]) -> list[int]:
     return turns
 
 
-def soonest(candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
+def first_due_index(
+    candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
+) -> int:
     """Return the index of the candidate that is due first, or a random one if all are new."""
-    known = [(due[name], at) for at, one in enumerate(candidates) if (name := name_of(one)) in due]
+    known = [
+        (due[name], at) for at, one in enumerate(candidates) if (name := candidate_id(one)) in due
+    ]
     return min(known)[1] if known else rng.randrange(len(candidates))
 
 
-def nearest(turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
+def best_resume_position(
+    turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
+) -> int:
     """Return the position in `turns` that best preserves the waits from before the rebuild."""
     count = len(turns)
-    often: dict[tuple[str, str], int] = {}
+    occurrences: dict[tuple[str, str], int] = {}
     following: dict[tuple[str, str], int] = {}
     for at in reversed(range(count)):
-        name = name_of(turns[at])
+        name = candidate_id(turns[at])
         if name in due:
-            often[name] = often.get(name, 0) + 1
+            occurrences[name] = occurrences.get(name, 0) + 1
             following[name] = at + count
-    if not often:
+    if not occurrences:
         return rng.randrange(count)
     best, best_at = float("inf"), 0
     for at in reversed(range(count)):
-        name = name_of(turns[at])
+        name = candidate_id(turns[at])
         if name in following:
             following[name] = at
-        apart = sum(
-            abs((turn - at) * often[name] / count - due[name]) for name, turn in following.items()
+        error = sum(
+            abs((turn - at) * occurrences[name] / count - due[name])
+            for name, turn in following.items()
         )
-        if apart <= best:
-            best, best_at = apart, at
+        if error <= best:
+            best, best_at = error, at
     return best_at
 
 
 # --- Classes of equal weight ------------------------------------------------------------------
 
 
-class _Class(Generic[C]):
+class _WeightClass(Generic[C]):
     """The candidates that share one weight, and the time of the class's next turn."""
 
     __slots__ = ("at", "interval", "members", "turn")
@@ -178,31 +185,31 @@ class _Class(Generic[C]):
         self.turn = 0.0
         self.at = 0
 
-    def __lt__(self, other: _Class[C]) -> bool:
+    def __lt__(self, other: _WeightClass[C]) -> bool:
         return self.turn < other.turn
 
 
-def make_classes(
+def build_weight_classes(
     candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
-) -> list[_Class[C]]:
+) -> list[_WeightClass[C]]:
     """Return a heap of weight classes, each resuming at its members' previous position."""
     members: dict[int, list[C]] = {}
     for one in candidates:
         members.setdefault(one.weight, []).append(one)
     total = sum(one.weight for one in candidates)
     classes = []
-    for weight, some in members.items():
-        made = _Class(some, total / (weight * len(some)))
-        made.at = soonest(some, due, rng)
-        wait = due.get(name_of(some[made.at]))
-        phase = rng.random() if wait is None else min(wait * len(some), 1.0)
-        made.turn = phase * made.interval
-        classes.append(made)
+    for weight, peers in members.items():
+        weight_class = _WeightClass(peers, total / (weight * len(peers)))
+        weight_class.at = first_due_index(peers, due, rng)
+        wait = due.get(candidate_id(peers[weight_class.at]))
+        phase = rng.random() if wait is None else min(wait * len(peers), 1.0)
+        weight_class.turn = phase * weight_class.interval
+        classes.append(weight_class)
     heapify(classes)
     return classes
 
 
-def next_of_classes(classes: list[_Class[C]]) -> C:
+def pick_from_classes(classes: list[_WeightClass[C]]) -> C:
     """Return the next member of the class that is due, and advance that class."""
     first = classes[0]
     candidate = first.members[first.at]
@@ -212,8 +219,8 @@ def next_of_classes(classes: list[_Class[C]]) -> C:
     return candidate
 
 
-def due_by_class(classes: Sequence[_Class[C]]) -> dict[tuple[str, str], float]:
-    """Return each candidate's wait for its next turn, as `RoundRobin.due` does."""
+def waits_by_class(classes: Sequence[_WeightClass[C]]) -> dict[tuple[str, str], float]:
+    """Return each candidate's wait for its next turn, as `RoundRobin.waits_by_candidate` does."""
     if not classes:
         return {}
     now = classes[0].turn
@@ -223,5 +230,5 @@ def due_by_class(classes: Sequence[_Class[C]]) -> dict[tuple[str, str], float]:
         wait = (one.turn - now) / one.interval
         for distance in range(count):
             member = one.members[(one.at + distance) % count]
-            found[name_of(member)] = (wait + distance) / count
+            found[candidate_id(member)] = (wait + distance) / count
     return found

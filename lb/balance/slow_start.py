@@ -15,15 +15,15 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 STEPS: Final = 20
-LEAST: Final = 0.1
+WEIGHT_FRACTION_MIN: Final = 0.1
 
 
-def steps_of(age: float, window: float) -> int:
+def ramp_step(age: float, window: float) -> int:
     """Return a backend's weight multiplier, out of `STEPS`. Both arguments are in seconds."""
-    return max(int(STEPS * LEAST), min(STEPS, int(STEPS * age / window)))
+    return max(int(STEPS * WEIGHT_FRACTION_MIN), min(STEPS, int(STEPS * age / window)))
 
 
-def warm_weights(
+def slow_start_weights(
     weights: Sequence[int], ages: Mapping[int, float], window: float
 ) -> tuple[list[int], bool]:
     """
@@ -33,7 +33,7 @@ def warm_weights(
     always scaled by `STEPS`, so that the state a balancer carries over stays in proportion.
     """
     steps = {
-        index: count for index, age in ages.items() if (count := steps_of(age, window)) < STEPS
+        index: count for index, age in ages.items() if (count := ramp_step(age, window)) < STEPS
     }
     if 2 * sum(weights[index] for index in steps) > sum(weights):
         steps = {}

@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
-from lb.balance.balancer import Balancer, C, edges_by_weight, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weights, first_untried
 
 if TYPE_CHECKING:
     import random
@@ -33,7 +33,7 @@ class TwoChoices(Balancer[C]):
         self._candidates = candidates
         self._count = len(candidates)
         equal = len({one.weight for one in candidates}) <= 1
-        self._edges = [] if equal else edges_by_weight(candidates)
+        self._edges = [] if equal else cumulative_weights(candidates)
         self._draw = rng.random
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
@@ -46,39 +46,39 @@ class TwoChoices(Balancer[C]):
             return first
         if edges:
             one = bisect_right(edges, self._draw())
-            other = self._draw_but(one)
+            other = self._draw_excluding(one)
         else:
-            place = self._draw() * count
-            one = int(place)
-            other = int((place - one) * (count - 1))  # reuse the fraction as a second draw
+            point = self._draw() * count
+            one = int(point)
+            other = int((point - one) * (count - 1))  # reuse the fraction as a second draw
             if other >= one:
                 other += 1
         first, second = candidates[one], candidates[other]
         if first in tried:
             first = second
             if first in tried:
-                return self._pick_other(other, tried, key, now)
-        elif self._prefers(second, first) and second not in tried:
+                return self._pick_untried(other, tried, key, now)
+        elif self._is_better(second, first) and second not in tried:
             return second
         return first
 
-    def _prefers(self, second: C, first: C) -> bool:
+    def _is_better(self, second: C, first: C) -> bool:
         """Whether `second` should be selected instead of `first`."""
         busy = first.in_flight
         return busy > 0 and (second.in_flight + 1) * first.weight <= busy * second.weight
 
-    def _draw_but(self, taken: int) -> int:
-        """Draw an index by weight, excluding the index `taken`."""
+    def _draw_excluding(self, excluded: int) -> int:
+        """Draw an index by weight, excluding the index `excluded`."""
         edges = self._edges
-        begin = edges[taken - 1] if taken else 0.0
-        width = edges[taken] - begin
-        place = self._draw() * (1 - width)
-        index = bisect_right(edges, place if place < begin else place + width)
-        if index == taken or index == len(edges):  # rare floating-point rounding error
-            return taken - 1 if taken else 1
+        begin = edges[excluded - 1] if excluded else 0.0
+        width = edges[excluded] - begin
+        point = self._draw() * (1 - width)
+        index = bisect_right(edges, point if point < begin else point + width)
+        if index == excluded or index == len(edges):  # rare floating-point rounding error
+            return excluded - 1 if excluded else 1
         return index
 
-    def _pick_other(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
+    def _pick_untried(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
         other = first_untried(self._candidates, index, tried)
         if other is None and self._backups is not None:
             return self._backups.pick(tried, key, now)

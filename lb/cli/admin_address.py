@@ -15,52 +15,56 @@ from contextlib import suppress
 from dataclasses import dataclass
 from glob import glob
 
-from lb.cli.output import say
-from lb.config.environment import replace
+from lb.cli.output import echo_err
+from lb.config.environment import expand_variables
 from lb.errors import UsageError
-from lb.support.safe_open import read_named
+from lb.support.safe_open import read_regular_file
 
-HERE = "lb.toml"  # In the current directory.
+LOCAL_CONFIG = "lb.toml"  # In the current directory.
 DEFAULT_ADMIN = "127.0.0.1:9900"
 FILE_BYTES_MAX = 1024 * 1024
-INCLUDES_DEEP_MAX = 8
+INCLUDE_DEPTH_MAX = 8
 
 _ADMIN_SECTION = re.compile(r"\s*\[\s*admin\s*\]\s*(#.*)?$")
 _ADMIN_ADDRESS = re.compile(r"""\s*address\s*=\s*["']([^"']+)["']""")
 
 
 @dataclass(frozen=True, slots=True)
-class Named:
+class AdminEndpoint:
     """An admin address. If `cert` is set, the API uses TLS and presents that certificate."""
 
     address: str
     cert: str = ""
 
 
-def named_by_config(given: str | None) -> Named | None:
+def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
     """Find `admin.address` in `given`, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."""
-    meant = given or os.environ.get("LB_CONFIG")
-    for path in (meant, HERE, "/etc/lb/lb.toml"):
+    explicit = given or os.environ.get("LB_CONFIG")
+    for path in (explicit, LOCAL_CONFIG, "/etc/lb/lb.toml"):
         if not path:
             continue
         try:
-            named = named_in(path, ours=path == HERE != meant)
-            if path == meant or path != HERE or not (reason := _why_not(path, named)):
-                return named
-            say(f"ignoring ./{path} because it {reason}; to use it anyway, pass it with -c")
+            endpoint = read_admin_endpoint(path, trusted_only=path == LOCAL_CONFIG != explicit)
+            if (
+                path == explicit
+                or path != LOCAL_CONFIG
+                or not (reason := _reason_to_ignore(path, endpoint))
+            ):
+                return endpoint
+            echo_err(f"ignoring ./{path} because it {reason}; to use it anyway, pass it with -c")
         except (OSError, UnicodeError) as error:
             if path == given:
                 raise UsageError(
                     f"cannot read {path}: {error}", "check the path given with -c"
                 ) from None
             if not isinstance(error, FileNotFoundError):
-                say(f"cannot read admin.address from {path}: {error}")
+                echo_err(f"cannot read admin.address from {path}: {error}")
             if path == os.environ.get("LB_CONFIG"):
                 return None  # Do not fall back from an explicitly chosen file.
     return None
 
 
-def _why_not(path: str, named: Named | None) -> str:
+def _reason_to_ignore(path: str, endpoint: AdminEndpoint | None) -> str:
     """
     Return why an implicitly found ./lb.toml must be ignored, or "" if it is safe to use.
 
@@ -68,90 +72,97 @@ def _why_not(path: str, named: Named | None) -> str:
     must also specify a local address, because a file unpacked from an archive belongs to the user
     too.
     """
-    if reason := foreign(os.stat(path)):
+    if reason := untrusted_file_reason(os.stat(path)):
         return reason
-    if named is not None and not _is_here(named.address):
-        return f"sets admin.address to another host ({named.address})"
+    if endpoint is not None and not _is_local_address(endpoint.address):
+        return f"sets admin.address to another host ({endpoint.address})"
     return ""
 
 
-def foreign(status: os.stat_result) -> str:
+def untrusted_file_reason(status: os.stat_result) -> str:
     """Return why another user could control a file's contents, or "" if none can."""
     if status.st_uid not in (0, os.geteuid()):
         return "belongs to another user"
     return "is world-writable" if status.st_mode & stat.S_IWOTH else ""
 
 
-def _is_here(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     """Return whether an address is local, by trying to bind to its host."""
     if address.startswith("unix:"):
         return True
     host = address.rpartition(":")[0].strip("[]")
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
-        for family, kind, protocol, _, place in found:
-            with socket.socket(family, kind, protocol) as trial:
-                trial.bind(place)
+        for family, kind, protocol, _, sockaddr in found:
+            with socket.socket(family, kind, protocol) as sock:
+                sock.bind(sockaddr)
     except (OSError, UnicodeError):
         return False
     return True
 
 
-def named_in(path: str, depth: int = 0, *, ours: bool = False) -> Named | None:
+def read_admin_endpoint(
+    path: str, depth: int = 0, *, trusted_only: bool = False
+) -> AdminEndpoint | None:
     """
     Return the admin address from a config file or its includes, or None.
 
-    With `ours`, skip included files that another user controls, because a glob may match them.
+    With `trusted_only`, skip included files that another user controls, because a glob may match
+    them.
     """
-    text = read_named(path, FILE_BYTES_MAX).decode("utf-8-sig")
+    text = read_regular_file(path, FILE_BYTES_MAX).decode("utf-8-sig")
     import tomllib  # noqa: PLC0415  # takes 20 ms, and is not needed with --admin
 
     try:
         tree = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError):
-        return _salvage(text)
+        return _scan_for_admin_address(text)
     admin = tree.get("admin")
     if isinstance(admin, dict) and not {"address", "tls"}.isdisjoint(admin):
         address = admin.get("address")
-        cert = _cert_in(path, admin.get("tls"))
-        return Named(_expand(address) if isinstance(address, str) else DEFAULT_ADMIN, cert)
-    for included in _includes(path, tree.get("include")) if depth < INCLUDES_DEEP_MAX else ():
+        cert = _resolve_cert_path(path, admin.get("tls"))
+        return AdminEndpoint(
+            _expand_env(address) if isinstance(address, str) else DEFAULT_ADMIN, cert
+        )
+    for included in (
+        _expand_includes(path, tree.get("include")) if depth < INCLUDE_DEPTH_MAX else ()
+    ):
         with suppress(OSError, UnicodeError):
-            if ours and foreign(os.stat(included)):
+            if trusted_only and untrusted_file_reason(os.stat(included)):
                 continue
-            if found := named_in(included, depth + 1, ours=ours):
+            if found := read_admin_endpoint(included, depth + 1, trusted_only=trusted_only):
                 return found
     return None
 
 
-def _cert_in(path: str, tls: object) -> str:
+def _resolve_cert_path(path: str, tls: object) -> str:
     """Return the admin certificate's path, resolved relative to the config file, or ""."""
     cert = tls.get("cert") if isinstance(tls, dict) else None
-    return os.path.join(os.path.dirname(path), _expand(cert)) if isinstance(cert, str) else ""
+    return os.path.join(os.path.dirname(path), _expand_env(cert)) if isinstance(cert, str) else ""
 
 
-def _includes(path: str, include: object) -> list[str]:
+def _expand_includes(path: str, include: object) -> list[str]:
     """Expand a config file's `include` patterns to file names."""
     patterns = include if isinstance(include, list) else [include]
-    folder = os.path.dirname(path)
+    directory = os.path.dirname(path)
     return [
         name
         for pattern in patterns
         if isinstance(pattern, str)
-        for name in sorted(glob(os.path.join(folder, _expand(pattern))))
+        for name in sorted(glob(os.path.join(directory, _expand_env(pattern))))
     ]
 
 
-def _salvage(text: str) -> Named | None:
+def _scan_for_admin_address(text: str) -> AdminEndpoint | None:
     """Scan an invalid TOML file line by line for the admin address."""
-    inside = False
+    in_admin_section = False
     for line in text.splitlines():
         if line.lstrip().startswith("["):
-            inside = _ADMIN_SECTION.match(line) is not None
-        elif inside and (found := _ADMIN_ADDRESS.match(line)):
-            return Named(_expand(found[1]))
+            in_admin_section = _ADMIN_SECTION.match(line) is not None
+        elif in_admin_section and (found := _ADMIN_ADDRESS.match(line)):
+            return AdminEndpoint(_expand_env(found[1]))
     return None
 
 
-def _expand(text: str) -> str:
-    return replace(text, os.environ)[0]
+def _expand_env(text: str) -> str:
+    return expand_variables(text, os.environ)[0]

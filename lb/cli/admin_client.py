@@ -18,12 +18,12 @@ from urllib.parse import quote, urlencode, urlsplit
 import click
 
 from lb import __version__
-from lb.cli.admin_address import DEFAULT_ADMIN, Named, named_by_config
-from lb.cli.http_client import HttpConnection, NotHttpError, connect
-from lb.cli.options import QUERY, said
+from lb.cli.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
+from lb.cli.http_client import BadResponseError, HttpConnection, connect
+from lb.cli.options import QUERY_META_KEY, get_option
 from lb.errors import ExitCode, OperatorError, UsageError
-from lb.support.safe_open import read_named
-from lb.support.sanitize import printable
+from lb.support.safe_open import read_regular_file
+from lb.support.sanitize import sanitize
 
 if TYPE_CHECKING:
     import socket
@@ -31,9 +31,11 @@ if TYPE_CHECKING:
     from http.client import HTTPResponse
 
 # Write options that are sent as headers.
-HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
-SECONDS_MAX = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
-ANSWER_BYTES_MAX = 64 * 1024 * 1024
+OPTION_HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
+REQUEST_TIMEOUT_S = (
+    15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
+)
+RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
 Query = Mapping[str, object]  # False, empty and None values are omitted.
@@ -49,14 +51,14 @@ class ProblemError(OperatorError):
     """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
-        detail = printable(str(problem.get("detail") or f"the admin API returned status {status}"))
+        detail = sanitize(str(problem.get("detail") or f"the admin API returned status {status}"))
         # Only config errors have the multi-line `text` field.
-        super().__init__(problem.get("text") or detail, printable(str(problem.get("hint") or "")))
+        super().__init__(problem.get("text") or detail, sanitize(str(problem.get("hint") or "")))
         self.status = status
         self.problem = problem
         self.code = str(problem.get("code", ""))
         self.exit_status = (
-            ExitCode.LOCK_HELD if self.code == "lock-held" else exit_status_of(status)
+            ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
         )
 
 
@@ -66,7 +68,7 @@ class UnknownOutcomeError(OperatorError):
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
-class Said(dict[str, Any]):
+class ResponseDict(dict[str, Any]):
     """
     A JSON response object in which a missing key raises UnreachableError.
 
@@ -84,14 +86,14 @@ class Said(dict[str, Any]):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ApiResponse:
     """A successful admin API response: its status and parsed JSON body."""
 
     status: int
-    plain: Any
+    data: Any
 
 
-def exit_status_of(status: int) -> ExitCode:
+def exit_code_for_status(status: int) -> ExitCode:
     """Return the exit code for an HTTP error status from the admin API."""
     match status:
         case 400 | 413 | 415:
@@ -109,25 +111,25 @@ def exit_status_of(status: int) -> ExitCode:
 
 
 @dataclass(frozen=True, slots=True)
-class Admin:
+class AdminClient:
     """
     A client for one instance's admin API. `address` is `host:port` or `unix:/path`.
 
     With TLS, the server is verified against `ca`, $LB_CA or the system's CAs. If the address comes
-    from the local config file, `own_cert` pins the server's certificate, and host names are not
+    from the local config file, `pinned_cert` pins the server's certificate, and host names are not
     checked.
     """
 
     address: str
     secure: bool = False
-    own_cert: str = ""
+    pinned_cert: str = ""
     ca: str = ""
-    base: str = ""  # Path prefix, if the API is behind a proxy.
+    base_path: str = ""  # Path prefix, if the API is behind a proxy.
 
-    def get(self, path: str, **query: object) -> Answer:
-        return self.ask("GET", path, query=query)
+    def get(self, path: str, **query: object) -> ApiResponse:
+        return self.request("GET", path, query=query)
 
-    def ask(
+    def request(
         self,
         method: str,
         path: str,
@@ -135,10 +137,10 @@ class Admin:
         *,
         query: Query | None = None,
         headers: dict[str, str] | None = None,
-        seconds: float = SECONDS_MAX,
-    ) -> Answer:
+        timeout_s: float = REQUEST_TIMEOUT_S,
+    ) -> ApiResponse:
         """
-        Send one request and return the response. `seconds` is the socket timeout.
+        Send one request and return the response. `timeout_s` is the socket timeout.
 
         Raises:
             ProblemError: The response has an error status.
@@ -146,96 +148,98 @@ class Admin:
                 Accord.
             UnknownOutcomeError: A write was sent but got no response.
         """
-        target = _target(path, query or {})
-        status, plain = self._exchange(method, target, body, headers or {}, seconds)
+        target = _build_target(path, query or {})
+        status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
         if status >= 400:
-            problem = plain if isinstance(plain, dict) else {}
+            problem = parsed if isinstance(parsed, dict) else {}
             raise ProblemError(status, problem)
-        return Answer(status, plain)
+        return ApiResponse(status, parsed)
 
-    def readiness(self, seconds: float = SECONDS_MAX) -> tuple[bool, str]:
+    def check_ready(self, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[bool, str]:
         """Return whether the instance is ready and, if not, the reason."""
-        status, plain = self._exchange("GET", "/readyz", None, {}, seconds)
+        status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
         if status in (401, 403, 429):  # Waiting would not fix an access error.
-            raise ProblemError(status, plain if isinstance(plain, dict) else {})
-        reason = plain.get("reason", "") if isinstance(plain, dict) else ""
+            raise ProblemError(status, parsed if isinstance(parsed, dict) else {})
+        reason = parsed.get("reason", "") if isinstance(parsed, dict) else ""
         return status == 200, str(reason)
 
     @contextmanager
-    def stream(
-        self, path: str, query: Query, headers: dict[str, str], silence: float
+    def open_stream(
+        self, path: str, query: Query, headers: dict[str, str], read_timeout_s: float
     ) -> Iterator[HTTPResponse]:
-        """Open an event stream. `silence` is the read timeout, in seconds."""
+        """Open an event stream. `read_timeout_s` is the read timeout, in seconds."""
         from http.client import HTTPConnection, HTTPException  # noqa: PLC0415 - see `plain_http`
 
-        sent = {**_headers(), "Accept": "text/event-stream", **headers}
+        all_headers = {**_default_headers(), "Accept": "text/event-stream", **headers}
         name = "localhost" if self.address.startswith("unix:") else self.address
         with closing(HTTPConnection(name)) as connection:
-            connection.sock = self._connected(silence)
+            connection.sock = self._connect_socket(read_timeout_s)
             try:
-                connection.request("GET", self.base + _target(path, query), headers=sent)
+                connection.request(
+                    "GET", self.base_path + _build_target(path, query), headers=all_headers
+                )
                 response = connection.getresponse()
             except (OSError, HTTPException) as error:
-                raise self._lost("GET", error) from None
+                raise self._no_response_error("GET", error) from None
             if response.status >= 400:
-                plain = _parse(response.read(ANSWER_BYTES_MAX), self.address)
-                raise ProblemError(response.status, plain if isinstance(plain, dict) else {})
+                parsed = _parse_json(response.read(RESPONSE_BYTES_MAX), self.address)
+                raise ProblemError(response.status, parsed if isinstance(parsed, dict) else {})
             yield response
 
-    def _exchange(
+    def _send_request(
         self,
         method: str,
         target: str,
         body: dict[str, Any] | None,
         headers: dict[str, str],
-        seconds: float,
+        timeout_s: float,
     ) -> tuple[int, Any]:
-        sent = {**_headers(), "Accept": "application/json", **headers}
+        all_headers = {**_default_headers(), "Accept": "application/json", **headers}
         data = b""
         if body is not None:
             data = json.dumps(body).encode()
-            sent["Content-Type"] = "application/json"
+            all_headers["Content-Type"] = "application/json"
         with ExitStack() as stack:
-            connection = stack.enter_context(self._connection(seconds))
+            connection = stack.enter_context(self._open_connection(timeout_s))
             if self.secure and method != "GET":
-                self._knock(connection, sent)
-                if connection.over:
-                    connection = stack.enter_context(self._connection(seconds))
+                self._probe_before_write(connection, all_headers)
+                if connection.will_close:
+                    connection = stack.enter_context(self._open_connection(timeout_s))
             try:
-                status, raw = connection.ask(
-                    method, self.base + target, sent, data, ANSWER_BYTES_MAX
+                status, raw = connection.request(
+                    method, self.base_path + target, all_headers, data, RESPONSE_BYTES_MAX
                 )
-            except (OSError, NotHttpError) as error:
-                raise self._lost(method, error) from None
+            except (OSError, BadResponseError) as error:
+                raise self._no_response_error(method, error) from None
             except ValueError:
                 raise UsageError(
                     "an option contains a character that is not allowed in an HTTP header",
                     "use only printable ASCII characters",
                 ) from None
-        plain = _parse(raw, self.address)
+        parsed = _parse_json(raw, self.address)
         if status >= 400:
-            return status, plain
-        if not isinstance(plain, dict):
-            raise _not_ours(self.address)  # For example, a redirect to a login page.
-        said = Said(plain)
-        said.address = self.address
-        return status, said
+            return status, parsed
+        if not isinstance(parsed, dict):
+            raise _not_admin_api_error(self.address)  # For example, a redirect to a login page.
+        result = ResponseDict(parsed)
+        result.address = self.address
+        return status, result
 
-    def _connection(self, seconds: float) -> closing[HttpConnection]:
-        return closing(HttpConnection(self._connected(seconds), self.address))
+    def _open_connection(self, timeout_s: float) -> closing[HttpConnection]:
+        return closing(HttpConnection(self._connect_socket(timeout_s), self.address))
 
-    def _connected(self, seconds: float) -> socket.socket:
+    def _connect_socket(self, timeout_s: float) -> socket.socket:
         context = None
         if self.secure:
             # $LB_CA is for remote instances; the local instance's certificate is pinned.
-            ca = self.ca or ("" if self.own_cert else os.environ.get("LB_CA", ""))
-            context = tls_context(self.own_cert, ca)
+            ca = self.ca or ("" if self.pinned_cert else os.environ.get("LB_CA", ""))
+            context = make_tls_context(self.pinned_cert, ca)
         try:
-            return connect(self.address, seconds, context)
+            return connect(self.address, timeout_s, context)
         except (OSError, UnicodeError) as error:
-            raise self._nobody(error) from None
+            raise self._connect_error(error) from None
 
-    def _nobody(self, error: OSError | UnicodeError) -> UnreachableError:
+    def _connect_error(self, error: OSError | UnicodeError) -> UnreachableError:
         """Convert a connection failure to an error with a hint."""
         if isinstance(error, UnicodeError):  # Raised by the IDNA encoding of the host name.
             return UnreachableError(
@@ -259,7 +263,7 @@ class Admin:
             " admin.address",
         )
 
-    def _knock(self, connection: HttpConnection, headers: dict[str, str]) -> None:
+    def _probe_before_write(self, connection: HttpConnection, headers: dict[str, str]) -> None:
         """
         Check with a GET that the server accepts this connection, before sending a write.
 
@@ -267,12 +271,12 @@ class Admin:
         that happened on a write, the outcome would have to be reported as unknown.
         """
         try:
-            connection.ask("GET", f"{self.base}/livez", headers, b"", ANSWER_BYTES_MAX)
-        except (OSError, NotHttpError) as error:
-            raise self._lost("GET", error) from None
+            connection.request("GET", f"{self.base_path}/livez", headers, b"", RESPONSE_BYTES_MAX)
+        except (OSError, BadResponseError) as error:
+            raise self._no_response_error("GET", error) from None
 
-    def _lost(self, method: str, error: Exception) -> OperatorError:
-        what = str(error) or type(error).__name__
+    def _no_response_error(self, method: str, error: Exception) -> OperatorError:
+        reason = str(error) or type(error).__name__
         if method == "GET":
             hint = ""
             if self.secure:
@@ -284,29 +288,29 @@ class Admin:
                     "the controller process is stuck or restarting, but the workers may still be"
                     " serving traffic; check the instance's log"
                 )
-            return UnreachableError(f"{self.address} did not respond: {what}", hint)
+            return UnreachableError(f"{self.address} did not respond: {reason}", hint)
         return UnknownOutcomeError(
             f"{self.address} did not respond, so the change may or may not have been applied:"
-            f" {what}",
+            f" {reason}",
             "check with `lb status`, or repeat the command, which is safe",
         )
 
 
-def _target(path: str, query: Query) -> str:
-    said = {name: "true" if value is True else value for name, value in query.items() if value}
-    return f"{path}?{urlencode(said)}" if said else path
+def _build_target(path: str, query: Query) -> str:
+    params = {name: "true" if value is True else value for name, value in query.items() if value}
+    return f"{path}?{urlencode(params)}" if params else path
 
 
-def _headers() -> dict[str, str]:
+def _default_headers() -> dict[str, str]:
     """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
-    token = _token()
+    token = _load_token()
     return {
         "User-Agent": f"lb/{__version__}",
         **({"Authorization": f"Bearer {token}"} if token else {}),
     }
 
 
-def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
+def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
     """Return the client TLS context, with the trusted CAs and any client certificate."""
     import ssl  # noqa: PLC0415 - see `plain_http`
 
@@ -314,13 +318,13 @@ def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
 
     try:
         context = new_context(ssl.PROTOCOL_TLS_CLIENT)
-        if own_cert and not ca:
-            read_named(own_cert, 0)  # OpenSSL would block if the path were a named pipe.
-        if ca or own_cert:
-            context.load_verify_locations(ca or own_cert)
+        if pinned_cert and not ca:
+            read_regular_file(pinned_cert, 0)  # OpenSSL would block if the path were a named pipe.
+        if ca or pinned_cert:
+            context.load_verify_locations(ca or pinned_cert)
         else:
             context.load_default_certs()
-        if own_cert and not ca:
+        if pinned_cert and not ca:
             # Pin this exact certificate, regardless of its issuer and host names.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             context.check_hostname = False
@@ -334,24 +338,24 @@ def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
     return context
 
 
-def _parse(raw: bytes, address: str) -> Any:
+def _parse_json(raw: bytes, address: str) -> Any:
     try:
         return json.loads(raw) if raw else None
     except ValueError:
-        raise _not_ours(address) from None
+        raise _not_admin_api_error(address) from None
 
 
-def _not_ours(address: str) -> UnreachableError:
+def _not_admin_api_error(address: str) -> UnreachableError:
     return UnreachableError(
         f"the server at {address} is not an Accord admin API", "check the address"
     )
 
 
-def _token() -> str:
+def _load_token() -> str:
     """Return the API token, or "". Errors never quote it, because terminals and CI keep logs."""
     source, token = "$LB_TOKEN", os.environ.get("LB_TOKEN", "").strip()
     if not token:
-        source, token = "the file named by $LB_TOKEN_FILE", _token_of_file()
+        source, token = "the file named by $LB_TOKEN_FILE", _read_token_file()
     if not (token.isascii() and token.isprintable()):
         raise UnreachableError(
             f"{source} contains a character that is not allowed in a token",
@@ -360,7 +364,7 @@ def _token() -> str:
     return token
 
 
-def _token_of_file() -> str:
+def _read_token_file() -> str:
     path = os.environ.get("LB_TOKEN_FILE", "")
     if not path:
         return ""
@@ -374,18 +378,18 @@ def _token_of_file() -> str:
 # Selecting the instance
 
 
-def find_admin(given: str | None = None, config: str | None = None) -> Admin:
+def find_admin(address_option: str | None = None, config: str | None = None) -> AdminClient:
     """Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order."""
-    if chosen := given or said("admin") or os.environ.get("LB_ADMIN"):
-        return admin_at(chosen)
-    named = named_by_config(config or said("config")) or Named(DEFAULT_ADMIN)
-    if not named.cert:
-        return admin_at(named.address)
-    address = admin_address(named.address)
-    return Admin(address, secure=True, own_cert=named.cert, ca=said("ca") or "")
+    if chosen := address_option or get_option("admin") or os.environ.get("LB_ADMIN"):
+        return make_admin_client(chosen)
+    endpoint = find_admin_endpoint(config or get_option("config")) or AdminEndpoint(DEFAULT_ADMIN)
+    if not endpoint.cert:
+        return make_admin_client(endpoint.address)
+    address = normalize_admin_address(endpoint.address)
+    return AdminClient(address, secure=True, pinned_cert=endpoint.cert, ca=get_option("ca") or "")
 
 
-def admin_at(text: str) -> Admin:
+def make_admin_client(text: str) -> AdminClient:
     """Return a client for an address from `--admin` or $LB_ADMIN."""
     secure = text.startswith("https://")
     base = ""
@@ -393,10 +397,12 @@ def admin_at(text: str) -> Admin:
         scheme, mark, rest = text.rpartition("://")
         host, _, path = rest.partition("/")
         text, base = f"{scheme}{mark}{host}", f"/{path}".rstrip("/")
-    return Admin(admin_address(text), secure=secure, ca=said("ca") or "", base=base)
+    return AdminClient(
+        normalize_admin_address(text), secure=secure, ca=get_option("ca") or "", base_path=base
+    )
 
 
-def admin_address(text: str) -> str:
+def normalize_admin_address(text: str) -> str:
     """Normalize a URL, address or Unix socket address to `host:port` or `unix:/path`."""
     if text.startswith("unix:"):
         path = "/" + text.removeprefix("unix:").lstrip("/")
@@ -420,24 +426,33 @@ def admin_address(text: str) -> str:
     return f"{host or '127.0.0.1'}:{port}"
 
 
-def write(
+def send_write(
     method: str,
     path: str,
     body: dict[str, Any] | None = None,
     *,
     headers: Mapping[str, str] | None = None,
-    seconds: float = SECONDS_MAX,
-    **more: object,
-) -> Answer:
+    timeout_s: float = REQUEST_TIMEOUT_S,
+    **params: object,
+) -> ApiResponse:
     """Send a write to the selected instance, adding the current command's `query` options."""
-    query = {**click.get_current_context().meta.get(QUERY, {}), **more}
-    named = {header: value for name, header in HEADERS.items() if (value := query.pop(name, None))}
+    query = {**click.get_current_context().meta.get(QUERY_META_KEY, {}), **params}
+    option_headers = {
+        header: value for name, header in OPTION_HEADERS.items() if (value := query.pop(name, None))
+    }
     instance = find_admin()
-    return instance.ask(
-        method, path, body, query=query, headers={**named, **(headers or {})}, seconds=seconds
+    return instance.request(
+        method,
+        path,
+        body,
+        query=query,
+        headers={**option_headers, **(headers or {})},
+        timeout_s=timeout_s,
     )
 
 
-def path_of(*words: str) -> str:
+def api_path(*segments: str) -> str:
     """Join path segments, percent-encoding each one, including any slashes in it."""
-    return "/" + "/".join(quote(word, safe=":", errors="surrogateescape") for word in words)
+    return "/" + "/".join(
+        quote(segment, safe=":", errors="surrogateescape") for segment in segments
+    )

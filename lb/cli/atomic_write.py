@@ -16,21 +16,21 @@ class ExistsError(OperatorError):
     """The file already exists, and replacing it was not requested."""
 
 
-def save(path: str | Path, content: bytes, mode: int = OWNER_ONLY) -> None:
+def write_atomically(path: str | Path, content: bytes, mode: int = OWNER_ONLY) -> None:
     """Write a file atomically, through a temporary file. Raise OperatorError on failure."""
     target = Path(path)
     try:
-        number, beside = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
+        fd, temp_path = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
         try:
-            with open(number, "wb") as file:
+            with open(fd, "wb") as file:
                 os.fchmod(file.fileno(), mode)
                 file.write(content)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(beside, target)
+            os.replace(temp_path, target)
         except OSError:
             with suppress(OSError):
-                os.unlink(beside)
+                os.unlink(temp_path)
             raise
     except OSError as error:
         raise OperatorError(f"cannot write {target}: {error.strerror}") from None

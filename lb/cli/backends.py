@@ -9,13 +9,28 @@ from typing import Any, ClassVar, Final
 
 import click
 
-from lb.cli.admin_client import Admin, Answer, ProblemError, find_admin, path_of, write
+from lb.cli.admin_client import (
+    AdminClient,
+    ApiResponse,
+    ProblemError,
+    api_path,
+    find_admin,
+    send_write,
+)
 from lb.cli.completion import backend_names, upstream_names
-from lb.cli.events import intent_of
-from lb.cli.lifecycle import wait_for
-from lb.cli.options import admin_options, all_of, note_option, output_option, query
-from lb.cli.output import answer, milliseconds, print_json, print_table, put, say, wants_json
-from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, in_units
+from lb.cli.events import format_admin_state
+from lb.cli.lifecycle import poll_until
+from lb.cli.options import admin_options, combine_options, note_option, output_option, query_option
+from lb.cli.output import (
+    echo,
+    echo_err,
+    format_ms,
+    print_json,
+    print_result,
+    print_table,
+    wants_json,
+)
+from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.errors import OperatorError, UsageError
 
@@ -35,17 +50,17 @@ HEADERS = (
 )
 
 
-AWAY: Final = "possibly some requests (no response)"
+NO_RESPONSE: Final = "possibly some requests (no response)"
 # After this, an unresponsive member counts as down and cannot block a deploy.
-AWAY_SECONDS: Final = 5.0
-COUNTED_SECONDS: Final = 0.5  # Workers report in-flight counts only a few times per second.
-PERHAPS: Final = "possibly some requests"  # For a member that has not applied the drain yet.
+NO_RESPONSE_GRACE_S: Final = 5.0
+STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
+NOT_APPLIED: Final = "possibly some requests"  # For a member that has not applied the drain yet.
 
 
 class BackendGroup(CommandGroup):
     """The `lb backend` group, with hints for command names that users often try."""
 
-    MEANT: ClassVar[dict[str, str]] = {
+    SUGGESTIONS: ClassVar[dict[str, str]] = {
         "show": "backend list",
         "weight": "backend set",
         "undrain": "backend enable",
@@ -57,7 +72,7 @@ class BackendGroup(CommandGroup):
         "up": "backend force up",
         "down": "backend force down",
     }
-    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset({"remove"})
+    NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"remove"})
 
 
 @click.group(cls=CommandGroup)
@@ -85,7 +100,7 @@ def backend() -> None:
     """
 
 
-read_options = all_of(
+read_options = combine_options(
     admin_options,
     output_option,
     click.option(
@@ -102,7 +117,7 @@ read_options = all_of(
         ),
     ),
 )
-wait_option = query(
+wait_option = query_option(
     "--wait",
     type=click.Choice(["all"]),
     help=(
@@ -110,18 +125,18 @@ wait_option = query(
         " applied the change, and report any that have not."
     ),
 )
-for_option = query(
+for_option = query_option(
     "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
 )
-write_options = all_of(
+write_options = combine_options(
     admin_options,
     output_option,
-    query(
+    query_option(
         "--force",
         is_flag=True,
         help="Apply the change even if it leaves an upstream without an active backend.",
     ),
-    query(
+    query_option(
         "--idempotency-key",
         metavar="KEY",
         help=(
@@ -129,7 +144,7 @@ write_options = all_of(
             " the change only once."
         ),
     ),
-    query(
+    query_option(
         "--if-match",
         metavar="REVISION",
         help="Apply the change only if the target has not changed since this revision (the "
@@ -149,9 +164,9 @@ def list_upstreams() -> None:
     Examples:
       lb upstream list
     """
-    plain = find_admin().get("/v1/upstreams").plain
+    data = find_admin().get("/v1/upstreams").data
     rows = []
-    for each in plain["upstreams"]:
+    for each in data["upstreams"]:
         backends = each["backends"]
         active = sum(b["state"] == "active" for b in backends)
         usable = sum(b["usable"] for b in backends)
@@ -159,7 +174,7 @@ def list_upstreams() -> None:
         counts = (len(backends), active, usable, each["revision"], requests)
         rows.append((each["name"], each["balance"] or "-", *map(str, counts)))
     headers = ("UPSTREAM", "BALANCE", "BACKENDS", "ACTIVE", "USABLE", "REVISION", "REQUESTS")
-    answer(plain, lambda: print_table(headers, rows))
+    print_result(data, lambda: print_table(headers, rows))
 
 
 @upstream.command()
@@ -176,33 +191,33 @@ def show(upstream: str | None, consistent: bool, view: str | None) -> None:
       lb backend list
       lb backend list app --view cluster
     """
-    path = path_of("v1", "upstreams", *([upstream] if upstream else []))
-    plain = find_admin().get(path, consistent=consistent, view=view).plain
-    answer(plain, lambda: (_print_upstream if upstream else _print_upstreams)(plain, view))
+    path = api_path("v1", "upstreams", *([upstream] if upstream else []))
+    data = find_admin().get(path, consistent=consistent, view=view).data
+    print_result(data, lambda: (_print_upstream if upstream else _print_upstreams)(data, view))
 
 
 backend.add_command(show, "list")
 
 
-def _print_upstreams(plain: dict[str, Any], view: str | None) -> None:
-    for each in plain["upstreams"]:
-        put(f"{each['name']}:")
+def _print_upstreams(data: dict[str, Any], view: str | None) -> None:
+    for each in data["upstreams"]:
+        echo(f"{each['name']}:")
         _print_upstream(each, view)
 
 
-def _print_upstream(plain: dict[str, Any], view: str | None) -> None:
-    if plain["panic"]:
-        say("panic mode: too few backends are healthy, so health status is ignored")
+def _print_upstream(data: dict[str, Any], view: str | None) -> None:
+    if data["panic"]:
+        echo_err("panic mode: too few backends are healthy, so health status is ignored")
     if view:
-        _print_members(plain)
+        _print_cluster_view(data)
     else:
-        width = len(HEADERS) - (not any(each["reason"] for each in plain["backends"]))
-        print_table(HEADERS[:width], [_row(each)[:width] for each in plain["backends"]])
-    for each in plain["backends"]:
+        width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
+        print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
+    for each in data["backends"]:
         if each.get("changed") and (each["state"] != "active" or each.get("until")):
-            say(f"{each['name'] or each['address']} is {intent_of(each)}")
-    for each in plain["leaving"]:
-        say(f"being removed: {each['address']}, {each['in_flight']} requests in flight")
+            echo_err(f"{each['name'] or each['address']} is {format_admin_state(each)}")
+    for each in data["leaving"]:
+        echo_err(f"being removed: {each['address']}, {each['in_flight']} requests in flight")
 
 
 @upstream.command()
@@ -218,26 +233,28 @@ def export(upstream: str) -> None:
     Examples:
       lb upstream export app
     """
-    plain = find_admin().get(path_of("v1", "upstreams", upstream)).plain
+    data = find_admin().get(api_path("v1", "upstreams", upstream)).data
     entries = []
-    for each in plain["backends"]:
-        said: dict[str, Any] = {"address": each["address"]}
-        said |= {"name": each["name"]} if each["name"] else {}
-        said |= {"weight": each["weight"]} if each["weight"] != 1 else {}
-        said |= {"backup": True} if each["backup"] else {}
-        entries.append(said)
+    for each in data["backends"]:
+        entry: dict[str, Any] = {"address": each["address"]}
+        entry |= {"name": each["name"]} if each["name"] else {}
+        entry |= {"weight": each["weight"]} if each["weight"] != 1 else {}
+        entry |= {"backup": True} if each["backup"] else {}
+        entries.append(entry)
     if wants_json():
         print_json({"upstream": upstream, "backends": entries})
         return
-    put(f"[upstream.{_toml_key(upstream)}]")
-    put("backends = [")
-    for said in entries:
-        fields = ", ".join(f"{key} = {json.dumps(value)}" for key, value in said.items())
-        put(f"  {{ {fields} }},")
-    put("]")
-    for each in plain["backends"]:
+    echo(f"[upstream.{_toml_key(upstream)}]")
+    echo("backends = [")
+    for entry in entries:
+        fields = ", ".join(f"{key} = {json.dumps(value)}" for key, value in entry.items())
+        echo(f"  {{ {fields} }},")
+    echo("]")
+    for each in data["backends"]:
         if each["state"] != "active":
-            say(f"{each['name'] or each['address']} is {each['state']}; the state is not exported")
+            echo_err(
+                f"{each['name'] or each['address']} is {each['state']}; the state is not exported"
+            )
 
 
 @upstream.command("remove")
@@ -250,7 +267,9 @@ def remove_upstream(upstream: str) -> None:
     Examples:
       lb upstream remove old-app
     """
-    tell(write("DELETE", path_of("v1", "upstreams", upstream)), f"removed upstream {upstream}")
+    print_write_result(
+        send_write("DELETE", api_path("v1", "upstreams", upstream)), f"removed upstream {upstream}"
+    )
 
 
 @backend.command()
@@ -307,13 +326,13 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
       lb backend add app 10.0.0.4:8080
       lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait all
     """
-    body = _said(words)
+    body = _fields_from_options(words)
     if name:
         body["address"] = address
     headers = {"If-None-Match": "*"} if new else {}
-    written = write("PUT", _path(upstream, name or address), body, headers=headers)
-    done = "added" if written.status == 201 else "updated existing backend"
-    tell(written, f"{done} {name or address}")
+    response = send_write("PUT", _backend_path(upstream, name or address), body, headers=headers)
+    message = "added" if response.status == 201 else "updated existing backend"
+    print_write_result(response, f"{message} {name or address}")
 
 
 @backend.command("set")
@@ -358,13 +377,15 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
       lb backend set app web-2 --weight 5
       lb backend set app web-2 --weight 1 --for 30m
     """
-    body = _said(words) | ({"address": moved} if moved else {})
+    body = _fields_from_options(words) | ({"address": moved} if moved else {})
     if not body:
         raise UsageError(
             "nothing to set: no backend setting was given",
             "add --weight, --backup, --address, --ttl or --label",
         )
-    tell(write("PATCH", _path(upstream, address), body), f"changed {address}")
+    print_write_result(
+        send_write("PATCH", _backend_path(upstream, address), body), f"changed {address}"
+    )
 
 
 @backend.command()
@@ -392,10 +413,10 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
       lb backend drain app web-2 --for 30m --note "kernel update"
     """
     everywhere = "all" if wait == "all" else None
-    written = _set_state(upstream, address, "draining", wait=everywhere)
-    tell(written, f"draining {address}")
+    response = _set_state(upstream, address, "draining", wait=everywhere)
+    print_write_result(response, f"draining {address}")
     if isinstance(wait, float):
-        _wait_drained(find_admin(), upstream, address, wait, written.plain["revision"])
+        _wait_drained(find_admin(), upstream, address, wait, response.data["revision"])
 
 
 @backend.command()
@@ -413,7 +434,7 @@ def enable(upstream: str, address: str) -> None:
     Examples:
       lb backend enable app 10.0.0.4:8080
     """
-    tell(_set_state(upstream, address, "active"), f"enabled {address}")
+    print_write_result(_set_state(upstream, address, "active"), f"enabled {address}")
 
 
 @backend.command()
@@ -434,13 +455,13 @@ def disable(upstream: str, address: str) -> None:
     Examples:
       lb backend disable app 10.0.0.4:8080 --note "disk failure"
     """
-    tell(_set_state(upstream, address, "disabled"), f"disabled {address}")
+    print_write_result(_set_state(upstream, address, "disabled"), f"disabled {address}")
 
 
 @backend.command()
 @write_options
 @wait_option
-@query("--now", is_flag=True, help="Abort the backend's in-flight requests.")
+@query_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def remove(upstream: str, address: str) -> None:
@@ -453,7 +474,7 @@ def remove(upstream: str, address: str) -> None:
     Examples:
       lb backend remove app 10.0.0.4:8080
     """
-    tell(write("DELETE", _path(upstream, address)), f"removed {address}")
+    print_write_result(send_write("DELETE", _backend_path(upstream, address)), f"removed {address}")
 
 
 @backend.command()
@@ -474,17 +495,17 @@ def force(to: str, upstream: str, address: str) -> None:
       lb backend force down app 10.0.0.4:8080
       lb backend force auto app 10.0.0.4:8080
     """
-    plain = write("POST", f"{_path(upstream, address)}/force", {"to": to}).plain
-    where = f"on instance {plain['member']} only"
-    done = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
+    data = send_write("POST", f"{_backend_path(upstream, address)}/force", {"to": to}).data
+    where = f"on instance {data['member']} only"
+    message = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
     if to == "auto":
-        done = f"{address} is no longer forced on instance {plain['member']}"
-    answer(plain, done)
+        message = f"{address} is no longer forced on instance {data['member']}"
+    print_result(data, message)
 
 
-def _set_state(upstream: str, address: str, state: str, **more: Any) -> Answer:
+def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse:
     try:
-        return write("PATCH", _path(upstream, address), {"state": state}, **more)
+        return send_write("PATCH", _backend_path(upstream, address), {"state": state}, **params)
     except ProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
@@ -496,141 +517,145 @@ def _set_state(upstream: str, address: str, state: str, **more: Any) -> Answer:
         raise
 
 
-def tell(written: Answer, done: str) -> None:
+def print_write_result(response: ApiResponse, message: str) -> None:
     """Print the result of a write, and report instances that have not applied it yet."""
-    plain = written.plain
-    answer(plain, f"{done} (revision {plain['revision']})", lambda: _say_who_is_behind(plain))
+    data = response.data
+    print_result(
+        data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data)
+    )
 
 
-def _say_who_is_behind(plain: dict[str, Any]) -> None:
-    if behind := plain.get("behind"):
-        say(
+def _warn_if_not_applied(data: dict[str, Any]) -> None:
+    if behind := data.get("behind"):
+        echo_err(
             f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}"
         )
-    if unreachable := plain.get("unreachable"):
-        say(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
+    if unreachable := data.get("unreachable"):
+        echo_err(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
     if behind or unreachable:
         return
-    own = plain.get("backend") or {}
-    if "expires" in own and own["reason"]:  # The response format for register tokens.
-        say(f"the backend receives no traffic: {own['reason']}")
-    elif not plain["routed"]:
-        say("committed, but not yet applied by all workers; run `lb status` to see why")
+    entry = data.get("backend") or {}
+    if "expires" in entry and entry["reason"]:  # The response format for register tokens.
+        echo_err(f"the backend receives no traffic: {entry['reason']}")
+    elif not data["routed"]:
+        echo_err("committed, but not yet applied by all workers; run `lb status` to see why")
 
 
 def _wait_drained(
-    instance: Admin, upstream: str, address: str, seconds: float, revision: int
+    instance: AdminClient, upstream: str, address: str, timeout_s: float, revision: int
 ) -> None:
     """Wait until every reachable member has applied the drain and has no request in flight."""
     shown: dict[str, str] = {}
-    calm_since = inf
+    idle_since = inf
 
-    def drained() -> bool:
-        nonlocal calm_since
-        left = _left(instance, upstream, address, revision)
-        for member, what in left.items():
-            if what not in (PERHAPS, AWAY, shown.get(member)):
-                say(f"{address}: {what} left on {member}")
+    def is_drained() -> bool:
+        nonlocal idle_since
+        remaining = _in_flight_by_member(instance, upstream, address, revision)
+        for member, amount in remaining.items():
+            if amount not in (NOT_APPLIED, NO_RESPONSE, shown.get(member)):
+                echo_err(f"{address}: {amount} left on {member}")
         shown.clear()
-        shown.update(left)
+        shown.update(remaining)
         now = monotonic()
-        calm_since = inf if {*left.values()} - {AWAY} else min(calm_since, now)
-        return now - calm_since >= (AWAY_SECONDS if left else COUNTED_SECONDS)
+        idle_since = inf if {*remaining.values()} - {NO_RESPONSE} else min(idle_since, now)
+        return now - idle_since >= (NO_RESPONSE_GRACE_S if remaining else STATS_DELAY_S)
 
-    if not wait_for(drained, max(seconds, 2 * COUNTED_SECONDS)) and shown:
-        places = ", ".join(f"{what} on {member}" for member, what in shown.items())
+    if not poll_until(is_drained, max(timeout_s, 2 * STATS_DELAY_S)) and shown:
+        details = ", ".join(f"{amount} on {member}" for member, amount in shown.items())
         hint = "wait longer, or abort the requests with `lb backend remove --now`"
-        if {PERHAPS, AWAY} & {*shown.values()}:
+        if {NOT_APPLIED, NO_RESPONSE} & {*shown.values()}:
             hint = (
                 "instances that have not confirmed the drain may still send requests; see `lb"
                 " cluster status`"
             )
-        raise OperatorError(f"{address} is not drained after {seconds:g} s: {places}", hint)
-    unasked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
-    say(f"{address} has no requests left{unasked}")
+        raise OperatorError(f"{address} is not drained after {timeout_s:g} s: {details}", hint)
+    unchecked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
+    echo_err(f"{address} has no requests left{unchecked}")
 
 
-def _left(instance: Admin, upstream: str, address: str, revision: int) -> dict[str, str]:
+def _in_flight_by_member(
+    instance: AdminClient, upstream: str, address: str, revision: int
+) -> dict[str, str]:
     """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
-    plain = instance.get(_path(upstream, address), view="cluster").plain
-    left, alone = {}, {**plain, "revision": revision}
-    for name, each in (plain.get("members") or {"this instance": alone}).items():
+    data = instance.get(_backend_path(upstream, address), view="cluster").data
+    remaining, standalone = {}, {**data, "revision": revision}
+    for name, each in (data.get("members") or {"this instance": standalone}).items():
         if each.get("in_flight"):
-            left[name] = _requests(int(each["in_flight"]))
+            remaining[name] = _format_request_count(int(each["in_flight"]))
         elif "in_flight" not in each:
-            left[name] = AWAY
+            remaining[name] = NO_RESPONSE
         elif each["revision"] < revision:
-            left[name] = PERHAPS
-    return left
+            remaining[name] = NOT_APPLIED
+    return remaining
 
 
-def _requests(count: int) -> str:
+def _format_request_count(count: int) -> str:
     return "1 request" if count == 1 else f"{count} requests"
 
 
-def _path(upstream: str, address: str) -> str:
-    return path_of("v1", "upstreams", upstream, "backends", address)
+def _backend_path(upstream: str, address: str) -> str:
+    return api_path("v1", "upstreams", upstream, "backends", address)
 
 
-def _said(words: dict[str, Any]) -> dict[str, Any]:
+def _fields_from_options(options: dict[str, Any]) -> dict[str, Any]:
     """Return the backend fields that the options set, omitting options that were not given."""
     fields = ("weight", "backup", "state")
-    said = {name: words[name] for name in fields if words.get(name) is not None}
-    said |= {"ttl": in_units(words["ttl"])} if words.get("ttl") is not None else {}
-    return said | ({"labels": dict(words["labels"])} if words["labels"] else {})
+    body = {name: options[name] for name in fields if options.get(name) is not None}
+    body |= {"ttl": to_api_duration(options["ttl"])} if options.get("ttl") is not None else {}
+    return body | ({"labels": dict(options["labels"])} if options["labels"] else {})
 
 
-def how_it_is(each: dict[str, Any]) -> str:
+def format_health(entry: dict[str, Any]) -> str:
     """Return a backend's health for display. Being forced or ejected takes precedence."""
-    if each.get("forced"):
-        return f"forced {each['forced']}"
-    return "ejected" if each.get("ejected") else str(each["health"])
+    if entry.get("forced"):
+        return f"forced {entry['forced']}"
+    return "ejected" if entry.get("ejected") else str(entry["health"])
 
 
-def _row(each: dict[str, Any]) -> tuple[str, ...]:
-    latency = each["latency_ms"]
+def _backend_row(entry: dict[str, Any]) -> tuple[str, ...]:
+    latency = entry["latency_ms"]
     return (
-        each["name"] or each["address"],
-        each["address"],
-        f"{each['weight']}{' backup' if each['backup'] else ''}",
-        each["state"],
-        how_it_is(each),
-        str(each["in_flight"]),
-        str(each["requests"]),
-        str(each["errors"]),
-        milliseconds(latency["p50"]),
-        milliseconds(latency["p99"]),
-        each["source"],
-        each["reason"],
+        entry["name"] or entry["address"],
+        entry["address"],
+        f"{entry['weight']}{' backup' if entry['backup'] else ''}",
+        entry["state"],
+        format_health(entry),
+        str(entry["in_flight"]),
+        str(entry["requests"]),
+        str(entry["errors"]),
+        format_ms(latency["p50"]),
+        format_ms(latency["p99"]),
+        entry["source"],
+        entry["reason"],
     )
 
 
-def _print_members(plain: dict[str, Any]) -> None:
+def _print_cluster_view(data: dict[str, Any]) -> None:
     """Print each member's view of each backend, and list unresponsive or lagging members."""
-    members: dict[str, dict[str, Any]] = plain["members"]
+    members: dict[str, dict[str, Any]] = data["members"]
     headers = ("BACKEND", "WEIGHT", "STATE", *members)
     rows = []
-    for each in plain["backends"]:
+    for each in data["backends"]:
         key = each["name"] or each["address"]
-        seen = [seen_by(said.get("backends", {}).get(key)) for said in members.values()]
+        seen = [format_member_view(view.get("backends", {}).get(key)) for view in members.values()]
         rows.append((key, str(each["weight"]), each["state"], *seen))
     print_table(headers, rows)
-    for name, said in members.items():
-        if "error" in said:
-            say(f"{name}: {said['error']}")
-        elif said["revision"] < plain["revision"]:
-            say(
-                f"{name} is still at revision {said['revision']}; this listing is from revision"
-                f" {plain['revision']}"
+    for name, view in members.items():
+        if "error" in view:
+            echo_err(f"{name}: {view['error']}")
+        elif view["revision"] < data["revision"]:
+            echo_err(
+                f"{name} is still at revision {view['revision']}; this listing is from revision"
+                f" {data['revision']}"
             )
 
 
-def seen_by(said: dict[str, Any] | None) -> str:
+def format_member_view(view: dict[str, Any] | None) -> str:
     """Format one member's view of a backend."""
-    if not said or not said.get("health"):
+    if not view or not view.get("health"):
         return "-"
-    how = said["health"] if said["usable"] else f"unusable: {said['reason']}"
-    return f"{how}, {said['in_flight']} in flight" if said["in_flight"] else how
+    health = view["health"] if view["usable"] else f"unusable: {view['reason']}"
+    return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health
 
 
 def _toml_key(name: str) -> str:

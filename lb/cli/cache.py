@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import write
-from lb.cli.backends import tell
+from lb.cli.admin_client import send_write
+from lb.cli.backends import print_write_result
 from lb.cli.completion import route_names
-from lb.cli.options import query
+from lb.cli.options import query_option
 from lb.cli.root import CommandGroup
 from lb.cli.split import write_options
 from lb.errors import UsageError
@@ -27,7 +27,7 @@ def cache() -> None:
 
 @cache.command()
 @write_options
-@query(
+@query_option(
     "--local",
     is_flag=True,
     default=None,
@@ -66,14 +66,16 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
       lb cache purge --route shop --path /catalogue/
     """
     given: dict[str, Any] = {"tag": [*tag], "host": host, "path": path, "route": route}
-    said = {name: value for name, value in given.items() if value}
-    if not said:
+    filters = {name: value for name, value in given.items() if value}
+    if not filters:
         raise UsageError(
             "no purge filter was given",
             "give --tag, --host, --path or --route; to purge everything, use --path /",
         )
-    words = ", ".join(f"{key} {' or '.join(tag) if key == 'tag' else said[key]}" for key in said)
-    written = write("POST", "/v1/cache/purges", said)
-    tell(written, f"purged: {words}")
-    if written.plain.get("behind") or written.plain.get("unreachable"):
+    summary = ", ".join(
+        f"{key} {' or '.join(tag) if key == 'tag' else filters[key]}" for key in filters
+    )
+    response = send_write("POST", "/v1/cache/purges", filters)
+    print_write_result(response, f"purged: {summary}")
+    if response.data.get("behind") or response.data.get("unreachable"):
         click.get_current_context().exit(1)  # Scripts must notice an incomplete purge.

@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import find_admin, path_of, write
-from lb.cli.backends import tell
-from lb.cli.events import whose
-from lb.cli.options import admin_options, output_option, query
-from lb.cli.output import answer, print_table, say, utc_time
+from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.backends import print_write_result
+from lb.cli.events import format_actor
+from lb.cli.options import admin_options, output_option, query_option
+from lb.cli.output import echo_err, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION
 from lb.cli.root import CommandGroup
 from lb.cli.split import write_options
@@ -40,33 +40,35 @@ def list_clients() -> None:
     Examples:
       lb client list
     """
-    plain = find_admin().get("/v1/clients").plain
-    answer(plain, lambda: _print(plain))
+    data = find_admin().get("/v1/clients").data
+    print_result(data, lambda: _print_clients(data))
 
 
-def _print(plain: dict[str, Any]) -> None:
+def _print_clients(data: dict[str, Any]) -> None:
     rows = [
         (
-            each["client"],
-            f"{each['requests_per_s']:.1f}",
-            f"{each['failures_per_s']:.1f}",
-            str(each.get("connections", "-")),
-            _blocked(each["blocked"]),
+            entry["client"],
+            f"{entry['requests_per_s']:.1f}",
+            f"{entry['failures_per_s']:.1f}",
+            str(entry.get("connections", "-")),
+            _format_block(entry["blocked"]),
         )
-        for each in plain["clients"]
+        for entry in data["clients"]
     ]
     print_table(("CLIENT", "REQ/S", "FAIL/S", "CONNECTIONS", "BLOCKED"), rows)
-    if plain["unreachable"]:
-        silent = ", ".join(plain["unreachable"])
-        say(
+    if data["unreachable"]:
+        unreachable = ", ".join(data["unreachable"])
+        echo_err(
             "these instances are not counted because they are unreachable or not upgraded yet:"
-            f" {silent}"
+            f" {unreachable}"
         )
 
 
 @client.command()
 @write_options
-@query("--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts.")
+@query_option(
+    "--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts."
+)
 @click.argument("client_", metavar="CLIENT")
 def block(client_: str) -> None:
     """Block a client temporarily on all instances.
@@ -78,7 +80,7 @@ def block(client_: str) -> None:
     Examples:
       lb client block 203.0.113.7 --for 30m --note "aggressive crawler"
     """
-    tell(write("PUT", _block_of(client_)), f"{client_} is blocked")
+    print_write_result(send_write("PUT", _block_path(client_)), f"{client_} is blocked")
 
 
 @client.command()
@@ -93,14 +95,14 @@ def unblock(client_: str) -> None:
     Examples:
       lb client unblock 203.0.113.7
     """
-    tell(write("DELETE", _block_of(client_)), f"{client_} is unblocked")
+    print_write_result(send_write("DELETE", _block_path(client_)), f"{client_} is unblocked")
 
 
-def _block_of(client: str) -> str:
-    return path_of("v1", "clients", client, "block")
+def _block_path(client: str) -> str:
+    return api_path("v1", "clients", client, "block")
 
 
-def _blocked(block: dict[str, Any] | None) -> str:
+def _format_block(block: dict[str, Any] | None) -> str:
     if block is None:
         return "-"
-    return f"until {utc_time(block['until'])} {whose(block['changed']['by'])}".rstrip()
+    return f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}".rstrip()

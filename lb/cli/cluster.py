@@ -6,22 +6,22 @@ from typing import Any, ClassVar
 
 import click
 
-from lb.cli.admin_client import find_admin, path_of, write
-from lb.cli.cluster_status import in_words, members_of
+from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.cluster_status import describe_cluster, list_members
 from lb.cli.completion import member_names
-from lb.cli.options import admin_options, note_option, output_option, query, yes_option
-from lb.cli.output import answer, colour, confirm, print_table, put, span
+from lb.cli.options import admin_options, note_option, output_option, query_option, yes_option
+from lb.cli.output import colourize, confirm, echo, format_age, print_result, print_table
 from lb.cli.root import LazyGroup
 
-GROUP_SECONDS_MAX = 30.0  # Timeout for operations that wait for catch-up or an election.
+CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
-HASH_SHOWN = 8  # Characters of a config hash to show; enough to tell configs apart.
+HASH_PREFIX_LEN = 8  # Characters of a config hash to show; enough to tell configs apart.
 
 
-class GroupCommands(LazyGroup):
+class ClusterCommands(LazyGroup):
     """The lazily loaded subcommands of `lb cluster`."""
 
-    PLACES: ClassVar[dict[str, tuple[str, str]]] = {
+    LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
         "status": ("cluster:status", "Show the cluster's health, leader and members."),
         "add": ("cluster:add", "Add an instance that is waiting to join the cluster."),
         "remove": ("cluster:remove", "Remove a member from the cluster permanently."),
@@ -51,7 +51,7 @@ class GroupCommands(LazyGroup):
     }
 
 
-@click.group("cluster", cls=GroupCommands)
+@click.group("cluster", cls=ClusterCommands)
 def group() -> None:
     """Inspect the cluster, manage its members, and back up or recover it.
 
@@ -77,8 +77,8 @@ def status() -> None:
       lb cluster status
       lb cluster status -o json | jq -r .leader
     """
-    plain = find_admin().get("/v1/cluster").plain
-    answer(plain, lambda: _print_group(plain), status=0 if is_well(plain) else 1)
+    data = find_admin().get("/v1/cluster").data
+    print_result(data, lambda: _print_cluster_status(data), status=0 if is_healthy(data) else 1)
 
 
 @click.command()
@@ -100,16 +100,16 @@ def add(name: str, address: str) -> None:
     Examples:
       lb cluster add d 10.0.0.4:9901
     """
-    plain = _act("PUT", path_of("v1", "cluster", "members", name), {"address": address})
-    done = f"invited {name} at {address}; run `lb cluster status` to see its progress"
-    answer(plain, f"{name} is already a member" if plain.get("state") == "member" else done)
+    data = _send_cluster_op("PUT", api_path("v1", "cluster", "members", name), {"address": address})
+    message = f"invited {name} at {address}; run `lb cluster status` to see its progress"
+    print_result(data, f"{name} is already a member" if data.get("state") == "member" else message)
 
 
 @click.command()
 @admin_options
 @output_option
 @note_option
-@query(
+@query_option(
     "--force",
     is_flag=True,
     help="Remove the member even if the remaining voters would have no quorum.",
@@ -124,8 +124,8 @@ def remove(name: str) -> None:
     Examples:
       lb cluster remove c
     """
-    plain = _act("DELETE", path_of("v1", "cluster", "members", name))
-    answer(plain, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
+    data = _send_cluster_op("DELETE", api_path("v1", "cluster", "members", name))
+    print_result(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
 
 
 @click.command("transfer-leader")
@@ -142,8 +142,8 @@ def transfer(name: str | None) -> None:
     Examples:
       lb cluster transfer-leader b
     """
-    plain = _act("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
-    answer(plain, f"{plain['leader']} is now the leader")
+    data = _send_cluster_op("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
+    print_result(data, f"{data['leader']} is now the leader")
 
 
 @click.command("ok-to-stop")
@@ -159,14 +159,14 @@ def ok_to_stop() -> None:
     Examples:
       lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
     """
-    plain = find_admin().get("/v1/cluster/ok-to-stop").plain
-    told = plain.get("reason") or "it is safe to stop this instance"
-    if not plain["ok"]:
-        told = (
+    data = find_admin().get("/v1/cluster/ok-to-stop").data
+    message = data.get("reason") or "it is safe to stop this instance"
+    if not data["ok"]:
+        message = (
             "do not stop this instance now:"
-            f" {plain.get('reason') or 'the cluster would lose its quorum'}"
+            f" {data.get('reason') or 'the cluster would lose its quorum'}"
         )
-    answer(plain, told, status=0 if plain["ok"] else 1)
+    print_result(data, message, status=0 if data["ok"] else 1)
 
 
 @click.command("bootstrap")
@@ -186,14 +186,14 @@ def found(yes: bool) -> None:
     Examples:
       lb cluster bootstrap
     """
-    missing = _named(find_admin().get("/v1/cluster").plain.get("waiting_for") or [])
+    missing = _join_names(find_admin().get("/v1/cluster").data.get("waiting_for") or [])
     confirm(
         f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
         " any of them already belongs to a cluster, there will be two independent clusters.",
         yes,
     )
-    plain = _act("POST", "/v1/cluster/bootstrap", {})
-    answer(plain, "bootstrapped the cluster; the remaining members will join automatically")
+    data = _send_cluster_op("POST", "/v1/cluster/bootstrap", {})
+    print_result(data, "bootstrapped the cluster; the remaining members will join automatically")
 
 
 @click.command()
@@ -222,20 +222,24 @@ def recover(lost: str, yes: bool) -> None:
     """
     names = [name.strip() for name in lost.split(",") if name.strip()]
     confirm(
-        f"This permanently removes {_named(names)} and creates a new cluster from this instance's"
+        f"This permanently removes {_join_names(names)} and creates a new "
+        "cluster from this instance's"
         " data, with a new ID and a revision that is at least 1,000,000 higher. Changes that only"
         " the removed members had stored are lost. Before one of them can rejoin, you must delete"
         " raft/ in its data_dir.",
         yes,
     )
-    plain = _act("POST", "/v1/cluster/recover", {"lost": names})
-    done = (
-        f"recovered as a single-member cluster; {_named(names)} can rejoin after you delete raft/"
+    data = _send_cluster_op("POST", "/v1/cluster/recover", {"lost": names})
+    message = (
+        f"recovered as a single-member cluster; {_join_names(names)} can "
+        "rejoin after you delete raft/"
         " in their data_dir"
     )
-    alive = plain.get("alive", {}).items()
-    answer(
-        plain, done, *(f"{name} is running but could no longer vote: {why}" for name, why in alive)
+    alive = data.get("alive", {}).items()
+    print_result(
+        data,
+        message,
+        *(f"{name} is running but could no longer vote: {reason}" for name, reason in alive),
     )
 
 
@@ -254,41 +258,41 @@ def renumber() -> None:
     Examples:
       lb cluster bump-revision
     """
-    plain = _act("POST", "/v1/cluster/bump-revision", {})
-    answer(plain, f"bumped the cluster state to revision {plain['revision']}")
+    data = _send_cluster_op("POST", "/v1/cluster/bump-revision", {})
+    print_result(data, f"bumped the cluster state to revision {data['revision']}")
 
 
-def is_well(plain: dict[str, Any]) -> bool:
+def is_healthy(data: dict[str, Any]) -> bool:
     """Return whether a cluster status needs no attention."""
-    fine = plain["state"] in ("ok", "alone") and not plain.get("detail")
-    return bool(fine and plain.get("quorum", True))
+    healthy = data["state"] in ("ok", "alone") and not data.get("detail")
+    return bool(healthy and data.get("quorum", True))
 
 
-def _print_group(plain: dict[str, Any]) -> None:
-    state = "ok" if is_well(plain) else plain["state"]
-    put(
-        f"cluster {plain['id'] or '(none yet)'}  {colour(state)}  leader"
-        f" {plain['leader'] or 'none'}, term {plain['term']}, revision {plain['revision']}"
+def _print_cluster_status(data: dict[str, Any]) -> None:
+    state = "ok" if is_healthy(data) else data["state"]
+    echo(
+        f"cluster {data['id'] or '(none yet)'}  {colourize(state)}  leader"
+        f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"
     )
-    for line in in_words(plain):
-        put(f"  {line}")
-    if members := members_of(plain):
-        print_table(HEADERS, [_row(each, plain["leader"]) for each in members])
+    for line in describe_cluster(data):
+        echo(f"  {line}")
+    if members := list_members(data):
+        print_table(HEADERS, [_member_row(each, data["leader"]) for each in members])
 
 
-def _row(each: dict[str, Any], leader: str) -> tuple[str, ...]:
-    contact = each.get("last_contact_ms")
-    role = "leader" if each["name"] == leader else each["role"]
+def _member_row(member: dict[str, Any], leader: str) -> tuple[str, ...]:
+    contact = member.get("last_contact_ms")
+    role = "leader" if member["name"] == leader else member["role"]
     return (
-        each["name"],
+        member["name"],
         role,
-        each["address"],
-        _or_dash(each.get("match")),
-        _or_dash(each.get("lag")),
+        member["address"],
+        _or_dash(member.get("match")),
+        _or_dash(member.get("lag")),
         "-" if contact is None else f"{contact} ms ago",
-        "-" if each.get("uptime_s") is None else span(each["uptime_s"]),
-        each.get("version") or "-",
-        (each.get("config_hash") or "-")[:HASH_SHOWN],
+        "-" if member.get("uptime_s") is None else format_age(member["uptime_s"]),
+        member.get("version") or "-",
+        (member.get("config_hash") or "-")[:HASH_PREFIX_LEN],
     )
 
 
@@ -296,10 +300,10 @@ def _or_dash(value: int | None) -> str:
     return "-" if value is None else str(value)
 
 
-def _named(names: list[str]) -> str:
+def _join_names(names: list[str]) -> str:
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
 
 
-def _act(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+def _send_cluster_op(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
     """Send a cluster operation with the longer timeout, and return the response body."""
-    return write(method, path, body, seconds=GROUP_SECONDS_MAX).plain
+    return send_write(method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data

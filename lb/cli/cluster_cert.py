@@ -23,19 +23,19 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lb.cli.atomic_write import OWNER_ONLY, ExistsError, save
+from lb.cli.atomic_write import OWNER_ONLY, ExistsError, write_atomically
 from lb.cli.options import output_option
-from lb.cli.output import print_json, put, say, wants_json
+from lb.cli.output import echo, echo_err, print_json, wants_json
 from lb.errors import OperatorError, UsageError
-from lb.renames import CA_FILES, renamed
+from lb.renames import CA_FILES, rename_message
 
-NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
-AUTHORITY = "cluster-ca"
+MEMBER_NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
+CA_NAME = "cluster-ca"
 CA_DAYS = 3650
 MEMBER_DAYS = 825
-CLOCKS_DIFFER = timedelta(hours=1)  # Backdate certificates to allow for clock skew.
-READABLE = 0o644
-PRIVATE_FOLDER = 0o700
+CLOCK_SKEW = timedelta(hours=1)  # Backdate certificates to allow for clock skew.
+WORLD_READABLE = 0o644
+PRIVATE_DIR_MODE = 0o700
 
 
 @click.command()
@@ -69,44 +69,49 @@ def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
       lb cluster cert a --ca-dir cluster-ca
       lb cluster cert a --ca-dir cluster-ca --renew
     """
-    if NAME.fullmatch(name) is None or name == AUTHORITY:
+    if MEMBER_NAME.fullmatch(name) is None or name == CA_NAME:
         raise UsageError(
             f'"{name}" is not a valid member name',
-            f"use 1 to 63 letters, digits, underscores, hyphens or dots; {AUTHORITY} is reserved",
+            f"use 1 to 63 letters, digits, underscores, hyphens or dots; {CA_NAME} is reserved",
         )
-    folder = Path(ca_dir)
-    made = _make_authority(folder)
-    expires = _make_member(folder, name, days, renew)
-    files = {word: str(folder / f"{name}.{end}") for word, end in (("cert", "pem"), ("key", "key"))}
-    files["ca"] = str(folder / "cluster-ca.pem")
+    directory = Path(ca_dir)
+    ca_created = _create_ca(directory)
+    expires = _create_member_cert(directory, name, days, renew)
+    files = {
+        kind: str(directory / f"{name}.{suffix}")
+        for kind, suffix in (("cert", "pem"), ("key", "key"))
+    }
+    files["ca"] = str(directory / "cluster-ca.pem")
     if wants_json():
-        print_json({"name": name, **files, "expires": expires.isoformat(), "new_ca": made})
+        print_json({"name": name, **files, "expires": expires.isoformat(), "new_ca": ca_created})
         return
-    if made:
-        say(
-            f"created the cluster CA: {folder}/cluster-ca.pem and cluster-ca.key (keep this key"
+    if ca_created:
+        echo_err(
+            f"created the cluster CA: {directory}/cluster-ca.pem and cluster-ca.key (keep this key"
             " secret)"
         )
-    say(f"created {files['cert']} and {files['key']}, valid until {expires:%Y-%m-%d}")
-    say(
+    echo_err(f"created {files['cert']} and {files['key']}, valid until {expires:%Y-%m-%d}")
+    echo_err(
         f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and add this to its config"
         " file:"
     )
     tls = ", ".join(
-        f"{word} = {json.dumps(os.path.basename(path))}" for word, path in files.items()
+        f"{kind} = {json.dumps(os.path.basename(path))}" for kind, path in files.items()
     )
-    put("[cluster]")
-    put(f"tls = {{ {tls} }}")
+    echo("[cluster]")
+    echo(f"tls = {{ {tls} }}")
 
 
-def _make_authority(folder: Path) -> bool:
+def _create_ca(directory: Path) -> bool:
     """Create the CA. Return False if it already exists."""
-    pem, key = folder / "cluster-ca.pem", folder / "cluster-ca.key"
+    pem, key = directory / "cluster-ca.pem", directory / "cluster-ca.key"
     if pem.exists() and key.exists():
         return False
     for old, new in CA_FILES.items():
-        if (folder / old).exists():  # Existing members would not trust a new CA.
-            raise OperatorError(renamed(old, new), f"rename {folder / old} to {new}, and try again")
+        if (directory / old).exists():  # Existing members would not trust a new CA.
+            raise OperatorError(
+                rename_message(old, new), f"rename {directory / old} to {new}, and try again"
+            )
     if pem.exists() or key.exists():
         missing = key if pem.exists() else pem
         raise OperatorError(
@@ -114,107 +119,111 @@ def _make_authority(folder: Path) -> bool:
             "restore the file, or use another directory to create a new CA",
         )
     try:
-        folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
+        directory.mkdir(PRIVATE_DIR_MODE, parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"cannot create {folder}: {error.strerror}") from None
-    own = new_key()
-    certificate = _authority(own)
-    save(key, key_pem(own), OWNER_ONLY)
-    save(pem, pem_of(certificate), READABLE)
+        raise OperatorError(f"cannot create {directory}: {error.strerror}") from None
+    private_key = generate_key()
+    certificate = _build_ca_cert(private_key)
+    write_atomically(key, key_to_pem(private_key), OWNER_ONLY)
+    write_atomically(pem, cert_to_pem(certificate), WORLD_READABLE)
     return True
 
 
-def _make_member(folder: Path, name: str, days: int, renew: bool) -> datetime:
-    own = new_key()
-    ca_pem, ca_key = _load_authority(folder)
+def _create_member_cert(directory: Path, name: str, days: int, renew: bool) -> datetime:
+    private_key = generate_key()
+    ca_pem, ca_key = _load_ca(directory)
     if ca_pem.not_valid_after_utc < datetime.now(UTC):
         raise OperatorError(
-            f"the CA in {folder} expired on {ca_pem.not_valid_after_utc:%Y-%m-%d}",
+            f"the CA in {directory} expired on {ca_pem.not_valid_after_utc:%Y-%m-%d}",
             "create a new CA in another directory, and add both CA certificates to each member's"
             " cluster.tls.ca file before you switch",
         )
-    certificate = _member(name, own, ca_pem, ca_key, days)
+    certificate = _build_member_cert(name, private_key, ca_pem, ca_key, days)
     contents = {
-        folder / f"{name}.key": (key_pem(own), OWNER_ONLY),
-        folder / f"{name}.pem": (pem_of(certificate), READABLE),
+        directory / f"{name}.key": (key_to_pem(private_key), OWNER_ONLY),
+        directory / f"{name}.pem": (cert_to_pem(certificate), WORLD_READABLE),
     }
     for path in contents:
         if path.exists() and not renew:
             raise ExistsError(f"{path} already exists", "use --renew to replace it")
     for path, (content, mode) in contents.items():
-        save(path, content, mode)
+        write_atomically(path, content, mode)
     return certificate.not_valid_after_utc
 
 
-def _load_authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
+def _load_ca(directory: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
     try:
-        certificate = x509.load_pem_x509_certificate((folder / "cluster-ca.pem").read_bytes())
-        key = serialization.load_pem_private_key((folder / "cluster-ca.key").read_bytes(), None)
+        certificate = x509.load_pem_x509_certificate((directory / "cluster-ca.pem").read_bytes())
+        key = serialization.load_pem_private_key((directory / "cluster-ca.key").read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
-        raise OperatorError(f"cannot read the CA in {folder}: {error}") from None
+        raise OperatorError(f"cannot read the CA in {directory}: {error}") from None
     if not isinstance(key, EllipticCurvePrivateKey):
         raise OperatorError(
-            f"{folder}/cluster-ca.key is not an elliptic curve key",
+            f"{directory}/cluster-ca.key is not an elliptic curve key",
             "use a CA that `lb cluster cert` created",
         )
     if certificate.public_key() != key.public_key():
-        raise OperatorError(f"cluster-ca.pem and cluster-ca.key in {folder} do not match")
+        raise OperatorError(f"cluster-ca.pem and cluster-ca.key in {directory} do not match")
     return certificate, key
 
 
-def _authority(own: EllipticCurvePrivateKey) -> x509.Certificate:
+def _build_ca_cert(private_key: EllipticCurvePrivateKey) -> x509.Certificate:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Accord group")])
     builder = (
-        dated(CA_DAYS)
+        new_cert_builder(CA_DAYS)
         .subject_name(name)
         .issuer_name(name)
-        .public_key(own.public_key())
+        .public_key(private_key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(usage(signs_certificates=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(own.public_key()), critical=False)
+        .add_extension(key_usage(signs_certificates=True), critical=True)
+        .add_extension(
+            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
+        )
     )
-    return builder.sign(own, hashes.SHA256())
+    return builder.sign(private_key, hashes.SHA256())
 
 
-def _member(
+def _build_member_cert(
     name: str,
-    own: EllipticCurvePrivateKey,
+    private_key: EllipticCurvePrivateKey,
     ca_pem: x509.Certificate,
     ca_key: EllipticCurvePrivateKey,
     days: int,
 ) -> x509.Certificate:
-    both_ways = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
+    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
     builder = (
-        dated(days, ca_pem.not_valid_after_utc)
+        new_cert_builder(days, ca_pem.not_valid_after_utc)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
         .issuer_name(ca_pem.subject)
-        .public_key(own.public_key())
+        .public_key(private_key.public_key())
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(both_ways), critical=False)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(own.public_key()), critical=False)
-        .add_extension(authority, critical=False)
+        .add_extension(key_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        .add_extension(
+            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
+        )
+        .add_extension(issuer_key_id, critical=False)
     )
     return builder.sign(ca_key, hashes.SHA256())
 
 
-def dated(days: int, last: datetime | None = None) -> x509.CertificateBuilder:
+def new_cert_builder(days: int, not_after: datetime | None = None) -> x509.CertificateBuilder:
     """
-    Return a builder for a certificate that expires in `days`, or at `last` if that is earlier.
+    Return a builder for a certificate that expires in `days`, or at `not_after` if that is earlier.
     """
     now = datetime.now(UTC)
     end = now + timedelta(days=days)
     return (
         x509.CertificateBuilder()
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_DIFFER)
-        .not_valid_after(end if last is None else min(end, last))
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(end if not_after is None else min(end, not_after))
     )
 
 
-def usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     """Return the key usage extension for a CA or for a leaf certificate."""
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
@@ -229,12 +238,12 @@ def usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def new_key() -> EllipticCurvePrivateKey:
+def generate_key() -> EllipticCurvePrivateKey:
     """Generate a P-256 private key."""
     return generate_private_key(SECP256R1())
 
 
-def key_pem(key: EllipticCurvePrivateKey) -> bytes:
+def key_to_pem(key: EllipticCurvePrivateKey) -> bytes:
     """Encode a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM,
@@ -243,6 +252,6 @@ def key_pem(key: EllipticCurvePrivateKey) -> bytes:
     )
 
 
-def pem_of(certificate: x509.Certificate) -> bytes:
+def cert_to_pem(certificate: x509.Certificate) -> bytes:
     """Encode a certificate as PEM."""
     return certificate.public_bytes(serialization.Encoding.PEM)

@@ -7,21 +7,21 @@ from dataclasses import replace
 
 import click
 
-from lb.cli.admin_client import find_admin, write
+from lb.cli.admin_client import find_admin, send_write
 from lb.cli.lifecycle import print_changes, print_reload
-from lb.cli.options import CONFIG_HELP, admin_options, output_option, query, said
-from lb.cli.output import answer, print_json, put, put_text, say, wants_json
+from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_option
+from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
 from lb.cli.root import CommandGroup
 from lb.config.diff import diff as compare
-from lb.config.doc import describe, json_schema, without_secrets
-from lb.config.doc import show as as_toml
-from lb.config.drift import live_differences
-from lb.config.load import ConfigErrors, Loaded, find_config, load
-from lb.config.sample import sample
+from lb.config.doc import describe_key, dump_without_secrets, json_schema
+from lb.config.doc import render_config as as_toml
+from lb.config.drift import find_backend_drift
+from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
+from lb.config.sample import read_sample_config
 from lb.config.schema import Config
-from lb.config.secrets import HIDDEN_TOO
-from lb.config.sources import Draft
-from lb.config.static_files import unreadable
+from lb.config.secrets import ALLOW_REDACTED
+from lb.config.sources import CandidateFile
+from lb.config.static_files import unreadable_file_warnings
 from lb.errors import ExitCode, OperatorError
 
 
@@ -43,18 +43,20 @@ def init(file: str) -> None:
       lb init /etc/lb/lb.toml
     """
     if file == "-":
-        put_text(sample())
+        echo_text(read_sample_config())
         return
     try:
         with open(file, "x", encoding="utf-8") as out:
-            out.write(sample())
+            out.write(read_sample_config())
     except FileExistsError:
         raise ExistsError(
             f"{file} already exists", "choose another file name, or move the existing file"
         ) from None
     except OSError as error:
         raise OperatorError(f"cannot write {file}: {error.strerror}") from None
-    say(f"wrote {file}; validate it with `lb check -c {file}`, then start with `lb run -c {file}`")
+    echo_err(
+        f"wrote {file}; validate it with `lb check -c {file}`, then start with `lb run -c {file}`"
+    )
 
 
 @click.command()
@@ -87,40 +89,44 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
         raise click.UsageError("--as requires an existing FILE to validate")
     path = find_config(config or place or file, os.environ)
     try:
-        loaded = load(path, os.environ, draft=Draft(place, file) if place and file else None)
+        loaded = load(
+            path, os.environ, draft=CandidateFile(place, file) if place and file else None
+        )
         if os.geteuid() == 0 and not place:
-            more = _judge_as_service(path, loaded.config)
-            loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *more))))
+            extra = _validate_as_service_user(path, loaded.config)
+            loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *extra))))
     except ConfigErrors as error:
         if wants_json():
-            answer({"ok": False, **error.as_plain()}, status=error.exit_status)
+            print_result({"ok": False, **error.to_dict()}, status=error.exit_status)
         raise
-    answer(
+    print_result(
         {"ok": True, "files": list(loaded.files), "warnings": list(loaded.warnings)},
-        lambda: _say_warnings(loaded),
-        lambda: put(f"{path}: {_summary(loaded.config)}"),
+        lambda: _print_warnings(loaded),
+        lambda: echo(f"{path}: {_format_summary(loaded.config)}"),
     )
 
 
-def _judge_as_service(path: str, config: Config) -> list[str]:
+def _validate_as_service_user(path: str, config: Config) -> list[str]:
     """
     Load the config again as the service user, who may be unable to read files that root can.
 
     Return warnings for unreadable static files. Raise ConfigErrors for other unreadable files.
     """
-    from lb.cli.service_user import service_user  # noqa: PLC0415 - only root needs it
+    from lb.cli.service_user import find_service_user  # noqa: PLC0415 - only root needs it
 
-    user = service_user(path, config.node.data_dir)
+    user = find_service_user(path, config.node.data_dir)
     if user is None:
         return []
     warnings: list[str] = []
     try:
-        with user.in_our_place():
-            warnings += unreadable(config)
+        with user.impersonate():
+            warnings += unreadable_file_warnings(config)
             load(path, os.environ)
     except ConfigErrors as error:
-        lent = tuple(f"{each}: " for each in user.lent)
-        if found := [each for each in error.problems if not each.message.startswith(lent)]:
+        credential_prefixes = tuple(f"{each}: " for each in user.credential_files)
+        if found := [
+            each for each in error.problems if not each.message.startswith(credential_prefixes)
+        ]:
             raise ConfigErrors(found) from None
     except PermissionError:
         pass  # In a container, root may not be allowed to switch users.
@@ -151,8 +157,8 @@ def show(path: str | None) -> None:
       lb config show -c /etc/lb/lb.toml
     """
     loaded = load(find_config(path, os.environ), os.environ)
-    _say_warnings(loaded)
-    answer(without_secrets(loaded.config), lambda: put_text(as_toml(loaded.config)))
+    _print_warnings(loaded)
+    print_result(dump_without_secrets(loaded.config), lambda: echo_text(as_toml(loaded.config)))
 
 
 @config.command()
@@ -173,21 +179,21 @@ def diff() -> None:
       lb config diff -c new.toml
     """
     instance = find_admin()
-    in_force = instance.get("/v1/config").plain
-    path = said("config") or in_force["files"][0]
+    active = instance.get("/v1/config").data
+    path = get_option("config") or active["files"][0]
     loaded = load(path, os.environ)
-    plain = in_force["config"]
-    live = live_differences(loaded.config, instance.get("/v1/upstreams").plain["upstreams"])
-    running, wanted = (
-        Config.model_validate(each, context=HIDDEN_TOO)  # The API returns secrets redacted.
-        for each in (plain, loaded.config.model_dump(mode="json"))
+    data = active["config"]
+    live = find_backend_drift(loaded.config, instance.get("/v1/upstreams").data["upstreams"])
+    running, desired = (
+        Config.model_validate(each, context=ALLOW_REDACTED)  # The API returns secrets redacted.
+        for each in (data, loaded.config.model_dump(mode="json"))
     )
-    changes = compare(running, wanted)
-    plain = {**changes.as_plain(), "live": live}
+    changes = compare(running, desired)
+    data = {**changes.to_dict(), "live": live}
     if changes or live:
-        answer(plain, lambda: print_changes(plain), status=1)
+        print_result(data, lambda: print_changes(data), status=1)
     else:
-        answer(plain, "the running config and the file are the same")
+        print_result(data, "the running config and the file are the same")
 
 
 @config.command()
@@ -215,14 +221,16 @@ def doc(key: str) -> None:
       lb config doc listener.timeouts.idle
       lb config doc upstream
     """
-    text = describe(key).rstrip("\n")
-    answer({"key": key, "text": text}, lambda: put_text(text))
+    text = describe_key(key).rstrip("\n")
+    print_result({"key": key, "text": text}, lambda: echo_text(text))
 
 
 @config.command()
 @admin_options
 @output_option
-@query("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
+@query_option(
+    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
+)
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 
@@ -235,17 +243,17 @@ def sync(dry_run: bool) -> None:
       lb config sync --dry-run
       lb config sync
     """
-    plain = write("POST", "/v1/config/sync").plain
-    status = ExitCode.REFUSED if plain.get("refused") else ExitCode.OK
-    answer(plain, lambda: print_reload(plain, dry_run), status=status)
+    data = send_write("POST", "/v1/config/sync").data
+    status = ExitCode.REFUSED if data.get("refused") else ExitCode.OK
+    print_result(data, lambda: print_reload(data, dry_run), status=status)
 
 
-def _say_warnings(loaded: Loaded) -> None:
+def _print_warnings(loaded: LoadedConfig) -> None:
     for line in loaded.warnings:
-        say(f"warning: {line}")
+        echo_err(f"warning: {line}")
 
 
-def _summary(loaded: Config) -> str:
+def _format_summary(loaded: Config) -> str:
     counts = (
         (len(loaded.listener), "listener"),
         (len(loaded.route), "route"),

@@ -1,10 +1,10 @@
 """
 `lb demo`: sample backends behind one instance or a cluster of three, with light traffic.
 
-The main process (`Keeper`) starts the backends and instances, restarts any that are killed, sends
-requests through each instance, and prints suggestions and leader changes. The children have their
-own process groups, so Ctrl-C reaches only the main process. If that process is killed, instances
-get SIGTERM through PR_SET_PDEATHSIG, and backends exit when their stdin closes.
+The main process (`DemoSupervisor`) starts the backends and instances, restarts any that are killed,
+sends requests through each instance, and prints suggestions and leader changes. The children have
+their own process groups, so Ctrl-C reaches only the main process. If that process is killed,
+instances get SIGTERM through PR_SET_PDEATHSIG, and backends exit when their stdin closes.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from typing import Any
 
 from lb import supervisor
 from lb.errors import StartError
-from lb.supervisor.children import environment
+from lb.supervisor.children import child_environment
 
-LETTERS = "abc"  # The backends in the config file.
-SPARE = "d"  # An extra backend that the user can add in the cluster demo.
+BACKEND_NAMES = "abc"  # The backends in the config file.
+SPARE_BACKEND = "d"  # An extra backend that the user can add in the cluster demo.
 MEMBERS = "abc"
-REST_SECONDS = 8.0  # Restart delay, long enough to observe the failure.
-LOOK_SECONDS = 0.05  # Polling interval until the demo is ready.
-START_SECONDS_MAX = 60.0
-STOP_SECONDS_MAX = 10.0
-TRICKLE_SECONDS = 0.25
-WATCH_SECONDS = 0.5
-ANSWER_SECONDS_MAX = 5.0
+RESTART_DELAY_S = 8.0  # Restart delay, long enough to observe the failure.
+READY_POLL_S = 0.05  # Polling interval until the demo is ready.
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 10.0
+REQUEST_INTERVAL_S = 0.25
+LEADER_POLL_S = 0.5
+RESPONSE_TIMEOUT_S = 5.0
 PORTS_TRIED_MAX = 100
 PR_SET_PDEATHSIG = 1
 
-CONFIG = """\
+CONFIG_TEMPLATE = """\
 [node]
 name = "{name}"
 data_dir = "{folder}/{name}"
@@ -70,14 +70,14 @@ backends = [
 health = {{ path = "/healthz", interval = "1s", timeout = "500ms", rise = 2, fall = 2 }}
 """
 
-GROUP = """
+CLUSTER_TEMPLATE = """
 [cluster]
 listen = "127.0.0.1:{peer}"
 members = {{ {members} }}
 secret_file = "{folder}/secret"
 """
 
-ADVICE = """
+BANNER = """
   Accord is running: one proxy in front of three sample backends (a, b and c).
 
     proxy      {proxy}
@@ -96,7 +96,7 @@ ADVICE = """
   Press Ctrl-C to stop the demo.
 """
 
-GROUP_ADVICE = """
+CLUSTER_BANNER = """
   Accord is running: a cluster of three instances (a, b and c) that share their backends.
 
 {table}
@@ -126,13 +126,13 @@ class DemoInstance:
     peer: int = 0
 
 
-def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
+def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
     """
     Run the demo until it is stopped, and return the exit status.
 
-    With `group`, the cluster uses three consecutive ports from `proxy` and three from `admin`.
+    With `cluster`, the cluster uses three consecutive ports from `proxy` and three from `admin`.
     """
-    names = MEMBERS if group else ["demo"]
+    names = MEMBERS if cluster else ["demo"]
     fixed = {first + index for first in (proxy, admin) for index in range(len(names))}
     if len(fixed) < 2 * len(names) or max(fixed) > 65535:
         raise StartError(
@@ -141,79 +141,88 @@ def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
             "ports must be different and at most 65535",
             "choose ports below 65534 that are at least ten apart",
         )
-    peers = free_ports(admin + 10, len(names), taken=fixed) if group else (0,)
-    letters = LETTERS + SPARE if group else LETTERS
-    toys = dict(zip(letters, free_ports(first_toy, len(letters), {*fixed, *peers}), strict=True))
-    places = [
+    peers = find_free_ports(admin + 10, len(names), taken=fixed) if cluster else (0,)
+    letters = BACKEND_NAMES + SPARE_BACKEND if cluster else BACKEND_NAMES
+    backend_ports = dict(
+        zip(letters, find_free_ports(backend_port, len(letters), {*fixed, *peers}), strict=True)
+    )
+    nodes = [
         DemoInstance(name, proxy + index, admin + index, peers[index])
         for index, name in enumerate(names)
     ]
-    refuse_taken(places, "lb demo --cluster" if group else "lb demo")
-    folder = tempfile.mkdtemp(prefix="lb-demo-")
+    check_ports_free(nodes, "lb demo --cluster" if cluster else "lb demo")
+    directory = tempfile.mkdtemp(prefix="lb-demo-")
     try:
-        write_files(folder, places, toys)
-        return asyncio.run(Keeper(folder, places, toys).main())
+        write_config_files(directory, nodes, backend_ports)
+        return asyncio.run(DemoSupervisor(directory, nodes, backend_ports).main())
     except KeyboardInterrupt:
         return 0  # Ctrl-C arrived before the signal handlers were installed.
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def refuse_taken(places: Sequence[DemoInstance], command: str) -> None:
+def check_ports_free(nodes: Sequence[DemoInstance], command: str) -> None:
     """Raise StartError if a port is in use, with a specific message if Accord is using it."""
-    away = 100 if max(places[-1].proxy, places[-1].admin) < 65_000 else -100
-    others = f"{command} --port {places[0].proxy + away} --admin-port {places[0].admin + away}"
-    for place in places:
-        for port in (place.proxy, place.admin):
-            if _is_free(port):
+    offset = 100 if max(nodes[-1].proxy, nodes[-1].admin) < 65_000 else -100
+    suggestion = (
+        f"{command} --port {nodes[0].proxy + offset} --admin-port {nodes[0].admin + offset}"
+    )
+    for node in nodes:
+        for port in (node.proxy, node.admin):
+            if _is_port_free(port):
                 continue
-            if asyncio.run(answer_of(place.admin, "/livez")) is not None:
-                where = f"http://127.0.0.1:{place.admin}/"
+            if asyncio.run(http_get(node.admin, "/livez")) is not None:
+                url = f"http://127.0.0.1:{node.admin}/"
                 raise StartError(
-                    f"Accord is already running here, possibly as another demo: see {where}",
-                    f"stop it with Ctrl-C in its terminal, or use other ports: {others}",
+                    f"Accord is already running here, possibly as another demo: see {url}",
+                    f"stop it with Ctrl-C in its terminal, or use other ports: {suggestion}",
                 )
             raise StartError(
                 f"another program is listening on 127.0.0.1:{port}",
-                f"find it with `ss -ltnp`, or use other ports: {others}",
+                f"find it with `ss -ltnp`, or use other ports: {suggestion}",
             )
 
 
-def write_files(folder: str, places: Sequence[DemoInstance], toys: dict[str, int]) -> None:
+def write_config_files(
+    directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
+) -> None:
     """Write each instance's config file and the cluster secret."""
-    secret = Path(folder, "secret")
+    secret = Path(directory, "secret")
     secret.touch(0o600)
     secret.write_text(secrets.token_hex(32) + "\n", encoding="ascii")
-    for each in places:
-        text = config_text(folder, each, places, toys)
-        Path(folder, f"{each.name}.toml").write_text(text, encoding="utf-8")
+    for each in nodes:
+        text = render_config(directory, each, nodes, backend_ports)
+        Path(directory, f"{each.name}.toml").write_text(text, encoding="utf-8")
 
 
-def config_text(
-    folder: str, own: DemoInstance, places: Sequence[DemoInstance], toys: dict[str, int]
+def render_config(
+    directory: str, node: DemoInstance, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
 ) -> str:
     """Return the text of one instance's config file."""
-    members = ", ".join(f'{each.name} = "127.0.0.1:{each.peer}"' for each in places)
-    return CONFIG.format(
-        name=own.name,
-        folder=folder,
-        admin=own.admin,
-        proxy=own.proxy,
+    members = ", ".join(f'{each.name} = "127.0.0.1:{each.peer}"' for each in nodes)
+    return CONFIG_TEMPLATE.format(
+        name=node.name,
+        folder=directory,
+        admin=node.admin,
+        proxy=node.proxy,
         backends=",\n".join(
-            f'  {{ name = "{letter}", address = "127.0.0.1:{toys[letter]}" }}' for letter in LETTERS
+            f'  {{ name = "{letter}", address = "127.0.0.1:{backend_ports[letter]}" }}'
+            for letter in BACKEND_NAMES
         ),
-        log=f'output = "{folder}/{own.name}.log"\n' if own.peer else "",
-        group=GROUP.format(peer=own.peer, members=members, folder=folder) if own.peer else "",
+        log=f'output = "{directory}/{node.name}.log"\n' if node.peer else "",
+        group=CLUSTER_TEMPLATE.format(peer=node.peer, members=members, folder=directory)
+        if node.peer
+        else "",
     )
 
 
-def free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
+def find_free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
     """
     Return `count` free ports from `first` upwards, rather than ephemeral ones from the kernel.
     """
     found: list[int] = []
     for port in range(first, min(first + PORTS_TRIED_MAX, 65536)):
-        if port not in taken and _is_free(port):
+        if port not in taken and _is_port_free(port):
             found.append(port)
         if len(found) == count:
             return tuple(found)
@@ -223,7 +232,7 @@ def free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
     )
 
 
-def _is_free(port: int) -> bool:
+def _is_port_free(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -233,55 +242,60 @@ def _is_free(port: int) -> bool:
     return True
 
 
-class Keeper:
+class DemoSupervisor:
     """Supervises the demo's backends and instances, and prints what happens to them."""
 
-    def __init__(self, folder: str, places: Sequence[DemoInstance], toys: dict[str, int]) -> None:
-        self._folder = folder
-        self._places = {each.name: each for each in places}
-        self._toy_ports = toys
-        self._toys: dict[str, Process] = {}
+    def __init__(
+        self, directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
+    ) -> None:
+        self._directory = directory
+        self._nodes = {each.name: each for each in nodes}
+        self._backend_ports = backend_ports
+        self._backends: dict[str, Process] = {}
         self._instances: dict[str, Process] = {}
         self._leader = ""
         self._stop = asyncio.Event()
-        self._failed = 0
+        self._exit_status = 0
 
     async def main(self) -> int:
         """Run until SIGINT, SIGTERM or an instance failure, and return the exit status."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._stop.set)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, self._stop.set)
         try:
-            for letter in self._toy_ports:
-                self._toys[letter] = await self._start_toy(letter)
-            for name in self._places:
+            for letter in self._backend_ports:
+                self._backends[letter] = await self._start_backend(letter)
+            for name in self._nodes:
                 self._instances[name] = await self._start_instance(name)
             async with asyncio.TaskGroup() as group:
                 work = [
-                    self._keep("backend", each, self._toys, self._start_toy) for each in self._toys
+                    self._restart_on_exit("backend", each, self._backends, self._start_backend)
+                    for each in self._backends
                 ]
                 work += [
-                    self._keep("instance", each, self._instances, self._start_instance)
-                    for each in self._places
+                    self._restart_on_exit("instance", each, self._instances, self._start_instance)
+                    for each in self._nodes
                 ]
-                work += [self._trickle(each) for each in self._places.values()]
-                tasks = [group.create_task(each) for each in (*work, self._watch())]
+                work += [self._send_traffic(each) for each in self._nodes.values()]
+                tasks = [group.create_task(each) for each in (*work, self._watch_leader())]
                 await self._stop.wait()
                 for task in tasks:
                     task.cancel()
         finally:
-            await asyncio.gather(*map(_end, self._instances.values()))
-            await asyncio.gather(*map(_end, self._toys.values()))
-        return self._failed
+            await asyncio.gather(*map(_stop_process, self._instances.values()))
+            await asyncio.gather(*map(_stop_process, self._backends.values()))
+        return self._exit_status
 
-    async def _start_toy(self, letter: str) -> Process:
-        words = ("lb.cli.demo_backend", letter, str(self._toy_ports[letter]))
-        return await _start(*words, stdin=PIPE)
+    async def _start_backend(self, letter: str) -> Process:
+        args = ("lb.cli.demo_backend", letter, str(self._backend_ports[letter]))
+        return await _spawn_module(*args, stdin=PIPE)
 
     async def _start_instance(self, name: str) -> Process:
-        return await _start("lb.cli.demo", str(Path(self._folder, f"{name}.toml")), stdin=DEVNULL)
+        return await _spawn_module(
+            "lb.cli.demo", str(Path(self._directory, f"{name}.toml")), stdin=DEVNULL
+        )
 
-    async def _keep(
+    async def _restart_on_exit(
         self,
         kind: str,
         name: str,
@@ -294,39 +308,41 @@ class Keeper:
         while True:
             status = await running[name].wait()
             if status > 0 and running is self._instances:
-                self._failed = status
+                self._exit_status = status
                 self._stop.set()
                 return
-            say(f"{kind} {name} exited; restarting it in {REST_SECONDS:.0f} s")
-            await asyncio.sleep(REST_SECONDS)
+            print_progress(f"{kind} {name} exited; restarting it in {RESTART_DELAY_S:.0f} s")
+            await asyncio.sleep(RESTART_DELAY_S)
             running[name] = await start(name)
-            say(f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}")
+            print_progress(
+                f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}"
+            )
 
-    async def _trickle(self, place: DemoInstance) -> None:
+    async def _send_traffic(self, node: DemoInstance) -> None:
         while True:
-            await answer_of(place.proxy)
-            await asyncio.sleep(TRICKLE_SECONDS)
+            await http_get(node.proxy)
+            await asyncio.sleep(REQUEST_INTERVAL_S)
 
-    async def _watch(self) -> None:
+    async def _watch_leader(self) -> None:
         """Print suggestions once all instances are serving, and then report leader changes."""
         loop = asyncio.get_running_loop()
-        started, greeted = loop.time(), False
+        started, announced = loop.time(), False
         while True:
-            leader = await self._agreed_leader(0 if greeted else len(self._places))
-            if leader and not greeted:
-                if all([await answer_of(each.proxy) for each in self._places.values()]):
-                    print(self._advice(leader), file=sys.stderr, flush=True)
-                    greeted = True
+            leader = await self._agreed_leader(0 if announced else len(self._nodes))
+            if leader and not announced:
+                if all([await http_get(each.proxy) for each in self._nodes.values()]):
+                    print(self._format_banner(leader), file=sys.stderr, flush=True)
+                    announced = True
             elif leader and leader != self._leader:
-                say(
+                print_progress(
                     f"instance {leader} is now the leader; to kill it: kill -9"
                     f" {self._instances[leader].pid}"
                 )
-            elif not greeted and loop.time() - started > START_SECONDS_MAX:
-                say(f"the demo is not ready yet; logs are in {self._folder}")
+            elif not announced and loop.time() - started > START_TIMEOUT_S:
+                print_progress(f"the demo is not ready yet; logs are in {self._directory}")
                 started = loop.time()
             self._leader = leader or self._leader
-            await asyncio.sleep(WATCH_SECONDS if greeted else LOOK_SECONDS)
+            await asyncio.sleep(LEADER_POLL_S if announced else READY_POLL_S)
 
     async def _agreed_leader(self, voters: int) -> str:
         """
@@ -334,16 +350,19 @@ class Keeper:
 
         Every reporting instance must also know at least `voters` voters.
         """
-        said = [each for place in self._places.values() if (each := await _group_at(place))]
-        leaders = {str(each["leader"]) for each in said}
+        statuses = [
+            each for node in self._nodes.values() if (each := await _fetch_cluster_status(node))
+        ]
+        leaders = {str(each["leader"]) for each in statuses}
         formed = all(
-            sum(member["role"] == "voter" for member in each["members"]) >= voters for each in said
+            sum(member["role"] == "voter" for member in each["members"]) >= voters
+            for each in statuses
         )
-        most = len(said) > len(self._places) // 2
-        return leaders.pop() if formed and len(leaders) == 1 and most else ""
+        has_majority = len(statuses) > len(self._nodes) // 2
+        return leaders.pop() if formed and len(leaders) == 1 and has_majority else ""
 
-    def _advice(self, leader: str) -> str:
-        places = list(self._places.values())
+    def _format_banner(self, leader: str) -> str:
+        nodes = list(self._nodes.values())
         rows = [("instance", "proxy", "dashboard")]
         rows += [
             (
@@ -351,56 +370,56 @@ class Keeper:
                 f"http://127.0.0.1:{each.proxy}/",
                 f"http://127.0.0.1:{each.admin}/",
             )
-            for each in places
+            for each in nodes
         ]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = ["    " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-        ports = " ".join(str(each.proxy) for each in places)
-        first = places[0].admin
-        advice = GROUP_ADVICE if len(places) > 1 else ADVICE
-        return advice.format(
+        ports = " ".join(str(each.proxy) for each in nodes)
+        first = nodes[0].admin
+        banner = CLUSTER_BANNER if len(nodes) > 1 else BANNER
+        return banner.format(
             table="\n".join(lines),
             lb=lb_command(),
             first="" if first == 9900 else f" --admin 127.0.0.1:{first}",
-            last=f" --admin 127.0.0.1:{places[-1].admin}",
-            spare=self._toy_ports.get(SPARE),
-            proxy=f"http://127.0.0.1:{places[0].proxy}/",
+            last=f" --admin 127.0.0.1:{nodes[-1].admin}",
+            spare=self._backend_ports.get(SPARE_BACKEND),
+            proxy=f"http://127.0.0.1:{nodes[0].proxy}/",
             dashboard=f"http://127.0.0.1:{first}/",
-            toy=self._toys[LETTERS[-1]].pid,
+            toy=self._backends[BACKEND_NAMES[-1]].pid,
             loop=f"for port in {ports}; do curl -s http://127.0.0.1:$port/; done",
             victim=self._instances[leader].pid,
             leader=leader,
-            rest=REST_SECONDS,
-            folder=self._folder,
+            rest=RESTART_DELAY_S,
+            folder=self._directory,
         )
 
 
-async def _group_at(place: DemoInstance) -> dict[str, Any] | None:
+async def _fetch_cluster_status(node: DemoInstance) -> dict[str, Any] | None:
     """Return an instance's cluster status, or None if it is unreachable or knows no leader."""
-    body = await answer_of(place.admin, "/v1/cluster")
+    body = await http_get(node.admin, "/v1/cluster")
     try:
-        plain = json.loads(body or b"{}")
+        data = json.loads(body or b"{}")
     except ValueError:
         return None
-    return plain if isinstance(plain, dict) and plain.get("leader") else None
+    return data if isinstance(data, dict) and data.get("leader") else None
 
 
-async def _start(*words: str, stdin: int) -> Process:
-    """Run `python -m` with `words` in a new process group, which Ctrl-C does not reach."""
+async def _spawn_module(*args: str, stdin: int) -> Process:
+    """Run `python -m` with `args` in a new process group, which Ctrl-C does not reach."""
     return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", *words),
+        *(sys.executable, "-m", *args),
         stdin=stdin,
-        env=environment(),
+        env=child_environment(),
         process_group=0,
     )
 
 
-async def _end(process: Process) -> None:
+async def _stop_process(process: Process) -> None:
     if process.returncode is not None:
         return
     process.terminate()
     try:
-        async with asyncio.timeout(STOP_SECONDS_MAX):
+        async with asyncio.timeout(STOP_TIMEOUT_S):
             await process.wait()
     except TimeoutError:
         process.kill()
@@ -415,19 +434,19 @@ def lb_command() -> str:
         return "lb"
     if not script.exists():
         return f"{shlex.quote(sys.executable)} -m lb.cli"
-    near = os.path.relpath(script)
-    return shlex.quote(str(script) if near.startswith("..") else near)
+    relative = os.path.relpath(script)
+    return shlex.quote(str(script) if relative.startswith("..") else relative)
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print a progress message to stderr."""
     print(f"demo: {line}", file=sys.stderr, flush=True)
 
 
-async def answer_of(port: int, path: str = "/") -> bytes | None:
+async def http_get(port: int, path: str = "/") -> bytes | None:
     """Send a GET to a loopback port. Return the body of a 200 response, or else None."""
     try:
-        async with asyncio.timeout(ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             try:
                 writer.write(b"GET %b HTTP/1.1\r\n" % path.encode())
@@ -440,15 +459,15 @@ async def answer_of(port: int, path: str = "/") -> bytes | None:
     return body if b" 200 " in head.partition(b"\r\n")[0] else None
 
 
-def serve(path: str) -> int:
+def run_instance(path: str) -> int:
     """Run one instance, which stops when its parent process exits."""
-    keeper = os.getppid()
+    parent_pid = os.getppid()
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != keeper:
+    if os.getppid() != parent_pid:
         return 0  # The parent exited before prctl, so no signal will arrive.
     # The demo watches this process, so it stays through upgrades.
-    return supervisor.run(path, stays=True)
+    return supervisor.run(path, stay_alive=True)
 
 
 if __name__ == "__main__":
-    sys.exit(serve(sys.argv[1]))
+    sys.exit(run_instance(sys.argv[1]))

@@ -14,11 +14,11 @@ import httptools
 
 from lb.errors import StartError
 
-BIND_SECONDS_MAX = 5.0
-SENT_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
+BIND_TIMEOUT_S = 5.0
+BODY_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
 
 
-class Toy(asyncio.Protocol):
+class DemoBackendProtocol(asyncio.Protocol):
     """One client connection."""
 
     def __init__(self, letter: str) -> None:
@@ -44,27 +44,27 @@ class Toy(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         assert self._transport is not None
-        keep = self._parser.should_keep_alive()
-        body = body_for(self._target, self._letter)
+        keep_alive = self._parser.should_keep_alive()
+        body = response_body(self._target, self._letter)
         self._transport.write(
             b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nX-Backend: %b\r\n"
             b"Content-Length: %d\r\n%b\r\n"
-            % (self._letter, len(body), b"" if keep else b"Connection: close\r\n")
+            % (self._letter, len(body), b"" if keep_alive else b"Connection: close\r\n")
         )
         if self._parser.get_method() != b"HEAD":
             self._transport.write(body)
-        if not keep:
+        if not keep_alive:
             self._transport.close()
 
 
-def body_for(target: bytes, letter: bytes) -> bytes:
+def response_body(target: bytes, letter: bytes) -> bytes:
     """Return the response body for a request target."""
     path = target.partition(b"?")[0]
     if path == b"/healthz":
         return b"ok\n"
     count = path.removeprefix(b"/bytes/")
     if count != path and count.isdigit():
-        return letter * min(int(count[:9]), SENT_BYTES_MAX)
+        return letter * min(int(count[:9]), BODY_BYTES_MAX)
     return letter + b"\n"
 
 
@@ -72,17 +72,17 @@ async def serve(letter: str, port: int) -> None:
     """Serve until stdin is closed."""
     server = await _bind(letter, port)
     try:
-        await _until_input_ends()
+        await _wait_for_stdin_eof()
     finally:
         server.close()
 
 
 async def _bind(letter: str, port: int) -> asyncio.Server:
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + BIND_SECONDS_MAX
+    deadline = loop.time() + BIND_TIMEOUT_S
     while True:
         try:
-            return await loop.create_server(lambda: Toy(letter), "127.0.0.1", port)
+            return await loop.create_server(lambda: DemoBackendProtocol(letter), "127.0.0.1", port)
         except OSError as error:
             if loop.time() > deadline:
                 raise StartError(
@@ -91,7 +91,7 @@ async def _bind(letter: str, port: int) -> asyncio.Server:
         await asyncio.sleep(0.1)  # An outgoing connection may have just used this port.
 
 
-async def _until_input_ends() -> None:
+async def _wait_for_stdin_eof() -> None:
     """Wait until the parent closes stdin or exits."""
     reader = asyncio.StreamReader(limit=1024)
     protocol = asyncio.StreamReaderProtocol(reader)

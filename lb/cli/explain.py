@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import find_admin, path_of
+from lb.cli.admin_client import api_path, find_admin
 from lb.cli.options import admin_options, output_option
-from lb.cli.output import answer, print_table, put, say
+from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
 
 
@@ -60,95 +60,105 @@ def explain(
         method, url = "GET", method
     instance = find_admin()
     if url is None:
-        told = instance.ask("GET", path_of("v1", "requests", method)).plain
-        answer(told, lambda: _print_exchange(told))
+        record = instance.request("GET", api_path("v1", "requests", method)).data
+        print_result(record, lambda: _print_request_record(record))
         return
     body: dict[str, Any] = {"method": method, "url": url, "headers": [list(h) for h in headers]}
     if listener:
         body["listener"] = listener
     if client:
         body["client"] = client
-    plain = instance.ask("POST", "/v1/explain", body).plain
-    status = 0 if plain["answer"] in ("forward", "respond") else 1
-    answer(plain, lambda: _print(plain), status=status)
+    data = instance.request("POST", "/v1/explain", body).data
+    status = 0 if data["answer"] in ("forward", "respond") else 1
+    print_result(data, lambda: _print_routing(data), status=status)
 
 
-def _print(plain: dict[str, Any]) -> None:
-    put(f"{plain['method']} {plain['host'] or '(no host)'}{plain['path']}")
-    put(f"listener  {plain['listener']}")
-    for route in plain["routes"]:
-        put(f"route     {route['name']}: {route['reason']}")
-    for plugin in plain["plugins"]:
-        put(f"plugin    {plugin['name']} ({plugin['at']}) {plugin['says']}")
-    status = f"{plain['status']}: " if plain["status"] else ""
-    put(f"result    {status}{plain['reason']}")
-    for worker in plain.get("cache") or ():
-        put(f"cache     worker {worker['worker']}: {_of_cache(worker)}")
-    if plain["upstream"] is None:
+def _print_routing(data: dict[str, Any]) -> None:
+    echo(f"{data['method']} {data['host'] or '(no host)'}{data['path']}")
+    echo(f"listener  {data['listener']}")
+    for route in data["routes"]:
+        echo(f"route     {route['name']}: {route['reason']}")
+    for plugin in data["plugins"]:
+        echo(f"plugin    {plugin['name']} ({plugin['at']}) {plugin['says']}")
+    status = f"{data['status']}: " if data["status"] else ""
+    echo(f"result    {status}{data['reason']}")
+    for worker in data.get("cache") or ():
+        echo(f"cache     worker {worker['worker']}: {_format_cache_entry(worker)}")
+    if data["upstream"] is None:
         return
-    if plain["split"]:
-        shares = ", ".join(f"{name} {share:.4g}" for name, share in plain["split"].items())
-        put(f"split     {shares}: this request goes to {plain['upstream']}")
-    put(f"upstream  {plain['upstream']}, {_how(plain)}, revision {plain['revision']}")
-    _print_candidates(plain)
+    if data["split"]:
+        shares = ", ".join(f"{name} {share:.4g}" for name, share in data["split"].items())
+        echo(f"split     {shares}: this request goes to {data['upstream']}")
+    echo(f"upstream  {data['upstream']}, {_format_balancing(data)}, revision {data['revision']}")
+    _print_candidates(data)
 
 
-def _print_exchange(plain: dict[str, Any]) -> None:
-    query = f"?{plain['query']}" if plain["query"] else ""
-    asked = f"{plain['method']} {plain['host'] or '(no host)'}{plain['path']}{query}"
-    put(asked)
-    by = f"{plain['listener']} over {plain['proto']}"
-    put(f"received  {plain['ts']}, from {plain['client']}, on listener {by}")
-    put(f"instance  {plain['node']}, worker {plain['worker']}")
-    put(f"response  {plain['status']}, {plain['outcome']}, in {plain['duration_ms']:.1f} ms")
-    if plain.get("plugin"):
-        put(f"plugin    {plain['plugin']} sent the response")
-    if plain.get("cache"):
-        put(f"cache     {plain['cache']}")
-    why = f": {plain['reason']}" if plain["reason"] else ""
-    put(f"route     {plain['route'] or 'none'}{why}")
-    for each in plain["tries"]:
-        at = f" at {each['endpoint']}" if "endpoint" in each else ""
-        put(
-            f"attempt   {each['backend']}{at}: {each['outcome']} after {each['duration_ms']:.1f} ms"
+def _print_request_record(data: dict[str, Any]) -> None:
+    query = f"?{data['query']}" if data["query"] else ""
+    request_line = f"{data['method']} {data['host'] or '(no host)'}{data['path']}{query}"
+    echo(request_line)
+    by = f"{data['listener']} over {data['proto']}"
+    echo(f"received  {data['ts']}, from {data['client']}, on listener {by}")
+    echo(f"instance  {data['node']}, worker {data['worker']}")
+    echo(f"response  {data['status']}, {data['outcome']}, in {data['duration_ms']:.1f} ms")
+    if data.get("plugin"):
+        echo(f"plugin    {data['plugin']} sent the response")
+    if data.get("cache"):
+        echo(f"cache     {data['cache']}")
+    reason = f": {data['reason']}" if data["reason"] else ""
+    echo(f"route     {data['route'] or 'none'}{reason}")
+    for attempt in data["tries"]:
+        at = f" at {attempt['endpoint']}" if "endpoint" in attempt else ""
+        echo(
+
+                f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after "
+                f"{attempt['duration_ms']:.1f} ms"
+
         )
-    if plain["upstream"] and plain["candidates"]:
-        put(f"upstream  {plain['upstream']}, {_how(plain)}; backends at the time of the request:")
-        _print_candidates(plain)
+    if data["upstream"] and data["candidates"]:
+        echo(
+
+                f"upstream  {data['upstream']}, {_format_balancing(data)}; backends "
+                "at the time of the request:"
+
+        )
+        _print_candidates(data)
 
 
-def _of_cache(worker: dict[str, Any]) -> str:
+def _format_cache_entry(worker: dict[str, Any]) -> str:
     """Describe a worker's cached response, or why it has none."""
-    for each in worker["kept"]:
-        left = each["left_s"]
-        rest = (
-            f"fresh for another {left} s" if left > 0 else "stale: the next request revalidates it"
+    for entry in worker["kept"]:
+        ttl_s = entry["left_s"]
+        freshness = (
+            f"fresh for another {ttl_s} s"
+            if ttl_s > 0
+            else "stale: the next request revalidates it"
         )
-        return f"cached, {each['age_s']} s old, {rest}"
+        return f"cached, {entry['age_s']} s old, {freshness}"
     if worker["reason"]:
         return f"the last response was not cached: {'; '.join(worker['reason'])}"
     return "not cached: not requested yet"
 
 
-def _how(plain: dict[str, Any]) -> str:
-    return f"{plain['balance']}{', over HTTP/2' if plain.get('protocol') == 'h2' else ''}"
+def _format_balancing(data: dict[str, Any]) -> str:
+    return f"{data['balance']}{', over HTTP/2' if data.get('protocol') == 'h2' else ''}"
 
 
-def _print_candidates(plain: dict[str, Any]) -> None:
-    if plain["panic"]:
-        say("panic mode: too few backends are healthy, so health status is ignored")
+def _print_candidates(data: dict[str, Any]) -> None:
+    if data["panic"]:
+        echo_err("panic mode: too few backends are healthy, so health status is ignored")
     rows = [
         (
-            each["backend"],
-            each["address"],
-            str(each["weight"]),
-            each["state"],
-            each["health"],
-            each["reason"],
+            backend["backend"],
+            backend["address"],
+            str(backend["weight"]),
+            backend["state"],
+            backend["health"],
+            backend["reason"],
         )
-        for each in plain["candidates"]
+        for backend in data["candidates"]
     ]
     if rows:
         print_table(("BACKEND", "ADDRESS", "WEIGHT", "STATE", "HEALTH", "ELIGIBLE"), rows)
     else:
-        say("the upstream has no backends")
+        echo_err("the upstream has no backends")

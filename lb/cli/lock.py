@@ -22,30 +22,30 @@ from typing import Any
 import click
 
 from lb.cli.admin_client import (
-    SECONDS_MAX,
-    Admin,
+    REQUEST_TIMEOUT_S,
+    AdminClient,
     ProblemError,
     UnknownOutcomeError,
+    api_path,
     find_admin,
-    path_of,
-    write,
+    send_write,
 )
 from lb.cli.completion import lock_names
 from lb.cli.options import admin_options, note_option, output_option, yes_option
-from lb.cli.output import answer, confirm, print_table, say, span, utc_time
-from lb.cli.param_types import DURATION, in_units
+from lb.cli.output import confirm, echo_err, format_age, format_utc, print_result, print_table
+from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.errors import AccordError, OperatorError
 
-RENEW_SHARE = 1 / 3  # The renewal interval. All four shares are fractions of the TTL.
-TERM_SHARE = 2 / 3  # Send SIGTERM to COMMAND after this long without a renewal.
-KILL_SHARE = 0.9  # Send SIGKILL, before another owner can acquire the lock.
-AGAIN_SHARE = 1 / 20  # Retry interval after a failed renewal.
-LOOK_SECONDS = 0.2
-TRIES_MAX = 5  # Maximum attempts while a request's outcome is unknown.
-LEFT_MIN = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
-SIGNALLED = 128  # Shell convention: the exit status is 128 plus the signal number.
-PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+RENEW_FRACTION = 1 / 3  # The renewal interval. All four shares are fractions of the TTL.
+SIGTERM_FRACTION = 2 / 3  # Send SIGTERM to COMMAND after this long without a renewal.
+SIGKILL_FRACTION = 0.9  # Send SIGKILL, before another owner can acquire the lock.
+RETRY_FRACTION = 1 / 20  # Retry interval after a failed renewal.
+POLL_INTERVAL_S = 0.2
+ATTEMPTS_MAX = 5  # Maximum attempts while a request's outcome is unknown.
+REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
+SIGNAL_EXIT_BASE = 128  # Shell convention: the exit status is 128 plus the signal number.
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 @click.group(cls=CommandGroup)
@@ -110,108 +110,113 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     Examples:
       lb lock run nightly --quiet --hold 5m -- /usr/local/bin/backup
     """
-    held = Held(find_admin(), name, words["ttl"])
+    held = HeldLock(find_admin(), name, words["ttl"])
     try:
-        held.take(words["owner"] or f"{socket.gethostname()}: {command[0]}", words["wait"])
+        held.acquire(words["owner"] or f"{socket.gethostname()}: {command[0]}", words["wait"])
     except ProblemError as error:
         if words["quiet"] and error.code == "lock-held":
             ctx.exit(error.exit_status)
         raise
-    began = now()
-    status = _run(held, command)
-    if not held.lost:
-        time.sleep(max(0.0, began + words["hold"] - now()))
-    held.give_up()
+    started_at = now()
+    status = _run_under_lock(held, command)
+    if not held.lost_reason:
+        time.sleep(max(0.0, started_at + words["hold"] - now()))
+    held.release()
     ctx.exit(status)
 
 
-class Held:
+class HeldLock:
     """A held lock, which a background thread renews."""
 
-    def __init__(self, instance: Admin, name: str, ttl: float) -> None:
+    def __init__(self, instance: AdminClient, name: str, ttl: float) -> None:
         self.ttl = ttl
         self.token = 0
-        self.lost = ""  # The reason, once the lock is known to be lost.
-        self.sure_at = 0.0  # By `now()`. The lock is guaranteed for one TTL from this time.
+        self.lost_reason = ""  # The reason, once the lock is known to be lost.
+        self.renewed_at = 0.0  # By `now()`. The lock is guaranteed for one TTL from this time.
         self._instance = instance
         self._name = name
-        self._path = path_of("v1", "locks", name)
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._renew_often, daemon=True)
+        self._path = api_path("v1", "locks", name)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._renew_loop, daemon=True)
 
-    def take(self, owner: str, wait: float) -> None:
+    def acquire(self, owner: str, wait: float) -> None:
         """
         Acquire the lock, waiting up to `wait` seconds, and start renewing it. Raise on failure.
         """
-        until, left = now() + wait, wait
+        deadline, remaining = now() + wait, wait
         while True:
             try:
-                self._take_once(owner, left)
+                self._request_lock(owner, remaining)
                 break
             except ProblemError as error:
                 # The lock may have expired while this machine was paused. If time remains, queue
                 # again.
-                left = until - now()
-                if error.code != "lock-lost" or left < LEFT_MIN:
+                remaining = deadline - now()
+                if error.code != "lock-lost" or remaining < REQUEUE_MIN_S:
                     raise
         self._thread.start()
 
-    def _take_once(self, owner: str, wait: float) -> None:
-        body = {"owner": owner, "ttl": in_units(self.ttl)}
+    def _request_lock(self, owner: str, wait: float) -> None:
+        body = {"owner": owner, "ttl": to_api_duration(self.ttl)}
         key = {"Idempotency-Key": uuid.uuid4().hex}
-        query = {"wait": in_units(wait) if wait else None}
-        for left in reversed(range(TRIES_MAX)):
-            self.sure_at = now()
+        query = {"wait": to_api_duration(wait) if wait else None}
+        for remaining in reversed(range(ATTEMPTS_MAX)):
+            self.renewed_at = now()
             try:
-                answer = self._instance.ask(
-                    "PUT", self._path, body, query=query, headers=key, seconds=wait + SECONDS_MAX
+                response = self._instance.request(
+                    "PUT",
+                    self._path,
+                    body,
+                    query=query,
+                    headers=key,
+                    timeout_s=wait + REQUEST_TIMEOUT_S,
                 )
             except (UnknownOutcomeError, ProblemError) as error:
-                if error.exit_status != UnknownOutcomeError.exit_status or not left:
+                if error.exit_status != UnknownOutcomeError.exit_status or not remaining:
                     raise
             else:
-                self.token = answer.plain["token"]
+                self.token = response.data["token"]
                 break
-        if now() > self.sure_at + self.ttl * RENEW_SHARE:
+        if now() > self.renewed_at + self.ttl * RENEW_FRACTION:
             self._renew()  # After a long wait, the start of the TTL is unknown.
 
-    def give_up(self) -> None:
+    def release(self) -> None:
         """Stop renewing and release the lock."""
-        self._over.set()
-        left = min(self.sure_at + self.ttl - now(), SECONDS_MAX)
-        if self.lost or left <= 0:
+        self._stopped.set()
+        remaining = min(self.renewed_at + self.ttl - now(), REQUEST_TIMEOUT_S)
+        if self.lost_reason or remaining <= 0:
             return
         query = {"token": str(self.token)}
         try:
-            self._instance.ask("DELETE", self._path, query=query, seconds=left)
+            self._instance.request("DELETE", self._path, query=query, timeout_s=remaining)
         except AccordError as error:
-            say(
+            echo_err(
                 f"cannot release lock {self._name}, so it is held until its TTL expires:"
                 f" {error.message}"
             )
 
     def _renew(self) -> None:
-        began = now()
-        seconds = self.ttl * RENEW_SHARE
-        self._instance.ask("PUT", self._path, {"token": self.token}, seconds=seconds)
-        self.sure_at = began
+        started_at = now()
+        timeout_s = self.ttl * RENEW_FRACTION
+        self._instance.request("PUT", self._path, {"token": self.token}, timeout_s=timeout_s)
+        self.renewed_at = started_at
 
-    def _renew_often(self) -> None:
-        pause = self.ttl * RENEW_SHARE
-        while not self._over.wait(pause):
+    def _renew_loop(self) -> None:
+        pause = self.ttl * RENEW_FRACTION
+        while not self._stopped.wait(pause):
             try:
                 self._renew()
-                pause = self.ttl * RENEW_SHARE
+                pause = self.ttl * RENEW_FRACTION
             except ProblemError as error:
                 if error.code == "lock-lost":
-                    self.lost = error.message
+                    self.lost_reason = error.message
                     return
-                pause = self.ttl * AGAIN_SHARE
+                pause = self.ttl * RETRY_FRACTION
             except AccordError:
-                pause = self.ttl * AGAIN_SHARE
+                pause = self.ttl * RETRY_FRACTION
 
 
-def _run(held: Held, command: tuple[str, ...]) -> int:
+def _run_under_lock(held: HeldLock, command: tuple[str, ...]) -> int:
     """Run the command until it exits or the lock is lost, and return its exit status."""
     # A separate process group lets us signal the command's children too, but would stop the command
     # from reading a terminal.
@@ -220,44 +225,44 @@ def _run(held: Held, command: tuple[str, ...]) -> int:
     try:
         process = subprocess.Popen(command, env=environment, process_group=group)
     except OSError as error:
-        held.give_up()
+        held.release()
         raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
 
-    def send(number: int) -> None:
+    def send_signal(signum: int) -> None:
         if group is None:
-            if number != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
-                process.send_signal(number)
+            if signum != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
+                process.send_signal(signum)
         else:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, number)
+                os.killpg(process.pid, signum)
 
-    with _passing_on(send):
-        told = killed = False
+    with _forward_signals(send_signal):
+        terminated = killed = False
         # The command's children may survive SIGTERM, so wait for the whole process group.
         while process.poll() is None or (
-            told and not killed and group is not None and _has_members(process.pid)
+            terminated and not killed and group is not None and _is_process_group_alive(process.pid)
         ):
-            age = now() - held.sure_at
-            if (held.lost or age > held.ttl * TERM_SHARE) and not told:
-                say(
-                    held.lost
+            age = now() - held.renewed_at
+            if (held.lost_reason or age > held.ttl * SIGTERM_FRACTION) and not terminated:
+                echo_err(
+                    held.lost_reason
                     or f"the lock could not be renewed for {age:.0f} s: terminating {command[0]}"
                 )
-                send(signal.SIGTERM)
-                told = True
-            if age > held.ttl * KILL_SHARE:
-                send(signal.SIGKILL)
+                send_signal(signal.SIGTERM)
+                terminated = True
+            if age > held.ttl * SIGKILL_FRACTION:
+                send_signal(signal.SIGKILL)
                 killed = True
             if process.poll() is None:
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(LOOK_SECONDS)
+                    process.wait(POLL_INTERVAL_S)
             else:
-                time.sleep(LOOK_SECONDS)
+                time.sleep(POLL_INTERVAL_S)
     status = process.returncode
-    return SIGNALLED - status if status < 0 else status
+    return SIGNAL_EXIT_BASE - status if status < 0 else status
 
 
-def _has_members(group: int) -> bool:
+def _is_process_group_alive(group: int) -> bool:
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -266,14 +271,16 @@ def _has_members(group: int) -> bool:
 
 
 @contextmanager
-def _passing_on(send: Any) -> Iterator[None]:
+def _forward_signals(send: Any) -> Iterator[None]:
     """Forward termination signals to the command."""
-    before = {number: signal.signal(number, lambda got, _: send(got)) for number in PASSED_ON}
+    previous = {
+        signum: signal.signal(signum, lambda got, _: send(got)) for signum in FORWARDED_SIGNALS
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous.items():
+            signal.signal(signum, handler)
 
 
 @lock.command("list")
@@ -286,20 +293,20 @@ def list_locks() -> None:
     Examples:
       lb lock list
     """
-    plain = find_admin().get("/v1/locks").plain
+    data = find_admin().get("/v1/locks").data
     rows = [
         (
-            each["name"],
-            each["owner"],
-            str(each["token"]),
-            span(each["ttl"]),
-            utc_time(each["since"]),
-            ", ".join(waiting["owner"] for waiting in each["waiting"]) or "-",
+            entry["name"],
+            entry["owner"],
+            str(entry["token"]),
+            format_age(entry["ttl"]),
+            format_utc(entry["since"]),
+            ", ".join(waiting["owner"] for waiting in entry["waiting"]) or "-",
         )
-        for each in plain["locks"]
+        for entry in data["locks"]
     ]
     headers = ("LOCK", "OWNER", "TOKEN", "TTL", "SINCE", "WAITING")
-    answer(plain, lambda: print_table(headers, rows))
+    print_result(data, lambda: print_table(headers, rows))
 
 
 @lock.command("break")
@@ -317,11 +324,11 @@ def break_(name: str, yes: bool) -> None:
     Examples:
       lb lock break nightly
     """
-    path = path_of("v1", "locks", name)
-    owner = find_admin().get(path).plain["owner"]
+    path = api_path("v1", "locks", name)
+    owner = find_admin().get(path).data["owner"]
     confirm(f"{name} is held by {owner}, which may still be running.", yes)
-    revision = write("POST", f"{path}/break").plain["revision"]
-    say(f"{name} is no longer held by {owner} (revision {revision})")
+    revision = send_write("POST", f"{path}/break").data["revision"]
+    echo_err(f"{name} is no longer held by {owner} (revision {revision})")
 
 
 def now() -> float:

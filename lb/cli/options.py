@@ -12,69 +12,69 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from lb.cli.param_types import in_units
+from lb.cli.param_types import to_api_duration
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-KEPT: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
-QUERY: Final = "lb.cli.query"
+META_PREFIX: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
+QUERY_META_KEY: Final = "lb.cli.query"
 CONFIG_HELP: Final = (
     "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
 )
 
 
-def said(name: str) -> Any:
-    """Return the value of an option declared with `kept`, or None if there is none."""
+def get_option(name: str) -> Any:
+    """Return the value of an option declared with `context_option`, or None if there is none."""
     ctx = click.get_current_context(silent=True)
-    return None if ctx is None else ctx.meta.get(KEPT + name)
+    return None if ctx is None else ctx.meta.get(META_PREFIX + name)
 
 
-def kept(*names: str, **how: Any) -> Callable[[F], F]:
-    """Declare an option that is read with `said` instead of being passed to the command."""
+def context_option(*names: str, **attrs: Any) -> Callable[[F], F]:
+    """Declare an option that is read with `get_option` instead of being passed to the command."""
 
-    def keep(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-        ctx.meta[f"{KEPT}{param.name}"] = value
+    def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+        ctx.meta[f"{META_PREFIX}{param.name}"] = value
 
-    return click.option(*names, expose_value=False, callback=keep, **how)
+    return click.option(*names, expose_value=False, callback=store_value, **attrs)
 
 
-def query(*names: str, expose: bool = False, **how: Any) -> Callable[[F], F]:
+def query_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
     """
     Declare an option that `write` sends under its name. `expose` also passes it to the command.
     """
 
-    def keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
-        written = in_units(value) if isinstance(value, float) else value
-        ctx.meta.setdefault(QUERY, {})[param.name] = written
+    def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+        encoded = to_api_duration(value) if isinstance(value, float) else value
+        ctx.meta.setdefault(QUERY_META_KEY, {})[param.name] = encoded
         return value
 
-    return click.option(*names, expose_value=expose, callback=keep, **how)
+    return click.option(*names, expose_value=expose, callback=store_value, **attrs)
 
 
-def all_of(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine option decorators into one. The help lists them in the given order."""
 
-    def give(command: F) -> F:
+    def decorate(command: F) -> F:
         for option in reversed(options):
             command = option(command)
         return command
 
-    return give
+    return decorate
 
 
-admin_options = all_of(
-    kept(
+admin_options = combine_options(
+    context_option(
         "--admin",
         metavar="URL",
         help="Address of the admin API: http(s)://host:port or unix:/path.",
     ),
-    kept(
+    context_option(
         "-c",
         "--config",
         metavar="FILE",
         help="Config file from which to read the admin API address (admin.address).",
     ),
-    kept(
+    context_option(
         "--ca",
         metavar="FILE",
         help=(
@@ -83,7 +83,7 @@ admin_options = all_of(
         ),
     ),
 )
-output_option = kept(
+output_option = context_option(
     "-o",
     "--output",
     type=click.Choice(["text", "json"]),
@@ -91,7 +91,7 @@ output_option = kept(
     show_default=True,
     help="Output format.",
 )
-note_option = query(
+note_option = query_option(
     "--note",
     default="",
     metavar="TEXT",

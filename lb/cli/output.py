@@ -12,15 +12,15 @@ from typing import Any
 
 import click
 
-from lb.cli.options import said
-from lb.errors import AccordError, OperatorError, UsageError, told
-from lb.support.sanitize import as_json, printable
+from lb.cli.options import get_option
+from lb.errors import AccordError, OperatorError, UsageError, format_cli_error
+from lb.support.sanitize import sanitize, to_safe_json
 
 RICH_COLUMN_EXTRA = 3  # Width that rich's box adds to each column.
 
 # Delimits coloured spans. It is random, so that other text cannot forge it.
-_MARK = os.urandom(8).hex()
-_PAINTED = re.compile(f"{_MARK}([a-z]+):(.*?){_MARK}")
+_COLOUR_MARKER = os.urandom(8).hex()
+_COLOURED_SPAN = re.compile(f"{_COLOUR_MARKER}([a-z]+):(.*?){_COLOUR_MARKER}")
 
 COLOURS = {
     "healthy": "green",
@@ -41,36 +41,36 @@ COLOURS = {
 }
 
 
-def answer(plain: Any, *told: str | Callable[[], None], status: int = 0) -> None:
+def print_result(data: Any, *messages: str | Callable[[], None], status: int = 0) -> None:
     """
     Print a command's result, as JSON with `-o json` and otherwise as text.
 
     Args:
-        plain: The data for JSON output.
-        told: The text output: messages for stderr, or functions that print.
+        data: The data for JSON output.
+        messages: The text output: messages for stderr, or functions that print.
         status: If nonzero, exit with this status afterwards.
     """
     if wants_json():
-        print_json(plain)
-    for each in () if wants_json() else told:
-        if isinstance(each, str):
-            say(each)
+        print_json(data)
+    for message in () if wants_json() else messages:
+        if isinstance(message, str):
+            echo_err(message)
         else:
-            each()
+            message()
     if status:
         click.get_current_context().exit(status)
 
 
 def wants_json() -> bool:
     """Return whether `-o json` was given."""
-    return bool(said("output") == "json")
+    return bool(get_option("output") == "json")
 
 
-def confirm(what: str, yes: bool) -> None:
-    """Print `what` and ask for confirmation, unless `yes` is set. Raise if it is not given."""
+def confirm(prompt: str, yes: bool) -> None:
+    """Print `prompt` and ask for confirmation, unless `yes` is set. Raise if it is not given."""
     if yes:
         return
-    say(what)
+    echo_err(prompt)
     if not sys.stdin.isatty():
         raise UsageError(
             "cannot ask for confirmation: standard input is not a terminal", "add --yes to confirm"
@@ -79,68 +79,70 @@ def confirm(what: str, yes: bool) -> None:
         raise OperatorError("cancelled; nothing was changed")
 
 
-def utc_time(at: float) -> str:
+def format_utc(at: float) -> str:
     """Format a Unix time in UTC, as in the logs and the dashboard."""
     return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
-def put(line: str, *, err: bool = False) -> None:
-    """Print one line with control characters escaped. Only `colour` spans are coloured."""
-    _echo(printable(line), err)
+def echo(line: str, *, err: bool = False) -> None:
+    """Print one line with control characters escaped. Only `colourize` spans are coloured."""
+    _echo_styled(sanitize(line), err)
 
 
-def put_text(text: str, *, err: bool = False) -> None:
-    """Print multi-line text like `put`, but preserve newlines and tabs."""
+def echo_text(text: str, *, err: bool = False) -> None:
+    """Print multi-line text like `echo`, but preserve newlines and tabs."""
     for line in text.removesuffix("\n").split("\n"):
-        _echo("\t".join(map(printable, line.split("\t"))), err)
+        _echo_styled("\t".join(map(sanitize, line.split("\t"))), err)
 
 
-def _echo(line: str, err: bool) -> None:
-    painted = _PAINTED.sub(lambda found: click.style(found[2], fg=found[1]), line)
-    click.echo(painted, err=err)
+def _echo_styled(line: str, err: bool) -> None:
+    styled = _COLOURED_SPAN.sub(lambda found: click.style(found[2], fg=found[1]), line)
+    click.echo(styled, err=err)
 
 
-def print_json(plain: Any) -> None:
+def print_json(data: Any) -> None:
     """Print one JSON value."""
-    click.echo(as_json(plain, indent=2))
+    click.echo(to_safe_json(data, indent=2))
 
 
-def say(line: str) -> None:
+def echo_err(line: str) -> None:
     """Print a message for the user to stderr."""
-    put(line, err=True)
+    echo(line, err=True)
 
 
-def say_error(error: AccordError) -> None:
+def print_error(error: AccordError) -> None:
     """Print an error and its hint to stderr."""
-    put_text(told(error), err=True)
+    echo_text(format_cli_error(error), err=True)
 
 
-def colour(word: str, text: str | None = None) -> str:
-    """Mark `text` (by default, `word`) with the colour of the state `word`, for `put` to render."""
+def colourize(word: str, text: str | None = None) -> str:
+    """
+    Mark `text` (by default, `word`) with the colour of the state `word`, for `echo` to render.
+    """
     shown = word if text is None else text
-    if word not in COLOURS or not may_colour():
+    if word not in COLOURS or not can_use_colour():
         return shown
-    return f"{_MARK}{COLOURS[word]}:{shown}{_MARK}"
+    return f"{_COLOUR_MARKER}{COLOURS[word]}:{shown}{_COLOUR_MARKER}"
 
 
-def may_colour() -> bool:
+def can_use_colour() -> bool:
     """Return whether stdout is a terminal and NO_COLOR is not set."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
 def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print an aligned table. On a terminal, use rich if it is installed."""
-    rows = [[printable(cell) for cell in row] for row in rows]
+    rows = [[sanitize(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
-    drawn = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
+    table_width = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
     # rich would truncate addresses in a table that is too wide; plain lines just wrap.
-    fits = drawn <= shutil.get_terminal_size().columns
+    fits = table_width <= shutil.get_terminal_size().columns
     if sys.stdout.isatty() and fits and _draw_with_rich(headers, rows):
         return
     for row in (headers, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
-        cells = [colour(cell.strip(), cell) for cell in cells]
-        put("  ".join(cells).rstrip())
+        cells = [colourize(cell.strip(), cell) for cell in cells]
+        echo("  ".join(cells).rstrip())
 
 
 def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
@@ -160,7 +162,7 @@ def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bo
     return True
 
 
-def span(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format a duration like `4d 3h` or `8s`. A negative one, from clock skew, becomes `0s`."""
     rest = max(0, int(seconds))
     parts: list[str] = []
@@ -171,7 +173,7 @@ def span(seconds: float) -> str:
     return " ".join(parts[:2])
 
 
-def milliseconds(value: float | None) -> str:
+def format_ms(value: float | None) -> str:
     """Format a latency in milliseconds, or "-" if there is no measurement."""
     if value is None:
         return "-"

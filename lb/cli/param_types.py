@@ -6,11 +6,11 @@ import re
 
 import click
 
-_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
+_UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-def in_units(seconds: float) -> str:
+def to_api_duration(seconds: float) -> str:
     """Format a duration for the admin API, in whole milliseconds."""
     return f"{seconds * 1000:.0f}ms"
 
@@ -27,7 +27,7 @@ class Duration(click.ParamType[float]):
         if isinstance(value, float):
             return value
         text = str(value)
-        parts = _PART.findall(text)
+        parts = _DURATION_PART.findall(text)
         if text == "0":
             return 0.0
         if not text or "".join(number + unit for number, unit in parts) != text:
@@ -36,7 +36,7 @@ class Duration(click.ParamType[float]):
                 param,
                 ctx,
             )
-        return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+        return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
 
 
 class DurationOrAll(click.ParamType[float | str]):

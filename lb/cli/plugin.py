@@ -12,21 +12,28 @@ from typing import Any
 import click
 
 from lb.cli.options import CONFIG_HELP, output_option
-from lb.cli.output import answer, print_json, print_table, put, say, wants_json
+from lb.cli.output import echo, echo_err, print_json, print_result, print_table, wants_json
 from lb.cli.root import CommandGroup
 from lb.config.diagnostics import ConfigErrors
 from lb.config.find import find_config
 from lb.config.load import load
-from lb.config.plugin_refs import uses_in
-from lb.config.plugin_settings import check as check_settings
-from lb.config.plugins import catalogue, problem_of, read
+from lb.config.plugin_refs import iter_plugin_entries
+from lb.config.plugin_settings import check_settings
+from lb.config.plugins import discover_plugins, error_to_problem, read_plugin_file
 from lb.config.value_types import NAME
 from lb.errors import OperatorError
-from lb.plugin.api import HOOKS, Plugin, waits
-from lb.plugin.loader import PluginError, class_of, described, line_in, module_of, registered_in
+from lb.plugin.api import HOOKS, Plugin, is_async_hook
+from lb.plugin.loader import (
+    PluginError,
+    find_extensions,
+    format_error,
+    load_module,
+    load_plugin_class,
+    traceback_line,
+)
 
-SLOW_S = 0.005
-TRIED = (
+SLOW_HOOK_S = 0.005
+SAMPLE_REQUESTS = (
     "GET /",
     "GET /a/b?c=d&e=%20\nAccept: text/html\nAccept-Encoding: gzip, br\nCookie: a=b; c=d",
     "HEAD /index.html\nUser-Agent: curl/8.0",
@@ -36,7 +43,7 @@ TRIED = (
     "GET /ws\nConnection: Upgrade\nUpgrade: websocket",
     "DELETE /v1/items/1\nX-Forwarded-For: 198.51.100.7\nAuthorization: Basic dTpw",
 )
-ANSWERS = (
+SAMPLE_RESPONSES = (
     ('200 OK\nContent-Type: text/html; charset=utf-8\nETag: "1"', b"<p>" + b"x" * 4096),
     ("204 No Content", b""),
     ("404 Not Found\nContent-Type: text/plain", b"no"),
@@ -67,7 +74,7 @@ def list_(path: str | None) -> None:
     Examples:
       lb plugin list -c lb.toml
     """
-    folders: list[str] = []
+    directories: list[str] = []
     enable: list[str] = []
     used: dict[str, list[str]] = {}
     if path is not None or os.environ.get("LB_CONFIG") or Path("lb.toml").exists():
@@ -76,37 +83,37 @@ def list_(path: str | None) -> None:
         except ConfigErrors as error:  # Probably a wrong plugin name, which this list helps fix.
             if path is not None:
                 raise
-            say(
+            echo_err(
                 f"warning: listing only built-in plugins because {error.problems[0].file} has"
                 " errors"
             )
         else:
-            folders, enable = config.plugins.dirs, config.plugins.enable
-            for place, use in uses_in(config.plugins, config.listener, config.route):
-                used.setdefault(use.use, []).append(".".join(map(str, place[:2])))
-    known = catalogue(folders, enable)
+            directories, enable = config.plugins.dirs, config.plugins.enable
+            for key_path, use in iter_plugin_entries(config.plugins, config.listener, config.route):
+                used.setdefault(use.use, []).append(".".join(map(str, key_path[:2])))
+    known = discover_plugins(directories, enable)
     if known.problems:
         raise ConfigErrors(known.problems)
     if known.findings:
         raise OperatorError(known.findings[0].message, known.findings[0].hint)
     rows: list[dict[str, Any]] = []
-    for sort in ("plugin", "balancer", "health_check"):
-        for name in known.names(sort):
-            code = known.code(sort, name)
+    for kind in ("plugin", "balancer", "health_check"):
+        for name in known.names(kind):
+            code = known.get_code(kind, name)
             assert code is not None, "internal error: the requested plugin was not looked up"
-            own = "entry" not in code and code["file"] not in known.read
+            built_in = "entry" not in code and code["file"] not in known.paths_read
             rows.append(
                 {
                     "name": name,
-                    "kind": sort.replace("_", " "),
-                    "from": "built-in" if own else code["file"],
-                    "used": sorted(set(used.get(name, []))) if sort == "plugin" else [],
-                    "about": _about(code, sort, name),
+                    "kind": kind.replace("_", " "),
+                    "from": "built-in" if built_in else code["file"],
+                    "used": sorted(set(used.get(name, []))) if kind == "plugin" else [],
+                    "about": _plugin_summary(code, kind, name),
                 }
             )
     table = [(r["name"], r["kind"], r["from"], ", ".join(r["used"]), r["about"]) for r in rows]
     headers = ("NAME", "KIND", "FROM", "USED BY", "DESCRIPTION")
-    answer({"plugins": rows}, lambda: print_table(headers, table))
+    print_result({"plugins": rows}, lambda: print_table(headers, table))
 
 
 @plugin.command()
@@ -131,33 +138,35 @@ def check(file: str, settings: str) -> None:
       lb plugin check plugins/my_filter.py --settings 'blocked = ["/admin"]'
     """
     try:
-        found = read(file, own=True)
-        module = module_of(found.as_plain())
-        names = [name for sort, name in found.names if sort == "plugin"]
+        found = read_plugin_file(file, bundled=True)
+        module = load_module(found.to_dict())
+        names = [name for kind, name in found.names if kind == "plugin"]
         others = [each for each in found.names if each[0] != "plugin"]
         if not names and not others:
             raise PluginError("the file defines no plugin", "define a subclass of Plugin", file)
-        for sort, name in others:
-            if name not in registered_in(module, sort):
+        for kind, name in others:
+            if name not in find_extensions(module, kind):
                 raise PluginError(
                     f"{name} cannot be used: its registration appears in the plugin file "
                     "but did not run when the file was imported; register it at the top "
                     "level of the file",
                     file=file,
                 )
-        cls = class_of(found.as_plain(), names[0]) if names else None
-        said = None if cls is None else _tried(cls, _settings(settings), file)
+        cls = load_plugin_class(found.to_dict(), names[0]) if names else None
+        timings = (
+            None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
+        )
     except PluginError as error:
-        raise ConfigErrors([problem_of(error)]) from None
+        raise ConfigErrors([error_to_problem(error)]) from None
     if wants_json():
-        print_json({"ok": True, "file": file, "names": list(found.names), "hooks": said or {}})
+        print_json({"ok": True, "file": file, "names": list(found.names), "hooks": timings or {}})
         return
-    for sort, name in found.names:
-        put(f"{file}: {sort.replace('_', ' ')} {name}: ok")
-    for hook, (calls, seconds) in (said or {}).items():
-        put(f"  {hook}: {calls} calls, {seconds / calls * 1e6:.1f} us each")
-        if seconds / calls > SLOW_S:
-            say(
+    for kind, name in found.names:
+        echo(f"{file}: {kind.replace('_', ' ')} {name}: ok")
+    for hook, (calls, seconds) in (timings or {}).items():
+        echo(f"  {hook}: {calls} calls, {seconds / calls * 1e6:.1f} us each")
+        if seconds / calls > SLOW_HOOK_S:
+            echo_err(
                 f"warning: {hook} is slow and blocks all other requests in its worker; make it"
                 " async or faster"
             )
@@ -189,36 +198,44 @@ def new(name: str, folder: str) -> None:
         )
     stem = name.replace("-", "_")
     cls = "".join(part.capitalize() for part in stem.split("_"))
-    place = Path(folder)
-    files = {place / f"{stem}.py": SKELETON, place / f"test_{stem}.py": TEST}
-    there = [str(each) for each in files if each.exists()]
-    if there:
-        raise OperatorError(f"{there[0]} already exists", "choose another name")
+    directory = Path(folder)
+    files = {
+        directory / f"{stem}.py": PLUGIN_TEMPLATE,
+        directory / f"test_{stem}.py": TEST_TEMPLATE,
+    }
+    existing = [str(each) for each in files if each.exists()]
+    if existing:
+        raise OperatorError(f"{existing[0]} already exists", "choose another name")
     try:
-        place.mkdir(mode=0o755, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         for each, text in files.items():
-            words = text.replace("NAME", name).replace("STEM", stem).replace("CLASS", cls)
-            each.write_text(words, encoding="utf-8")
+            content = text.replace("NAME", name).replace("STEM", stem).replace("CLASS", cls)
+            each.write_text(content, encoding="utf-8")
             each.chmod(0o644)
     except OSError as error:
-        raise OperatorError(f"cannot write to {place}: {error.strerror}") from None
-    say(f"wrote {', '.join(map(str, files))}")
-    say(f"test it with `lb plugin check {place / f'{stem}.py'}` and `python -m pytest {place}`")
-    say(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
+        raise OperatorError(f"cannot write to {directory}: {error.strerror}") from None
+    echo_err(f"wrote {', '.join(map(str, files))}")
+    echo_err(
+
+            f"test it with `lb plugin check {directory / f'{stem}.py'}` and "
+            f"`python -m pytest {directory}`"
+
+    )
+    echo_err(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
 
 
-def _about(code: dict[str, str], sort: str, name: str) -> str:
+def _plugin_summary(code: dict[str, str], kind: str, name: str) -> str:
     """Return the first line of a plugin's docstring, or the error if it cannot be loaded."""
     try:
-        module = module_of(code)
+        module = load_module(code)
     except PluginError as error:
         return error.message
-    found = registered_in(module, sort).get(name) if sort != "plugin" else None
+    found = find_extensions(module, kind).get(name) if kind != "plugin" else None
     text = (found.__doc__ if found is not None else module.__doc__) or ""
     return text.strip().partition("\n")[0]
 
 
-def _settings(text: str) -> dict[str, Any]:
+def _parse_settings(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text.replace(";", "\n"))
     except tomllib.TOMLDecodeError as error:
@@ -227,7 +244,7 @@ def _settings(text: str) -> dict[str, Any]:
         ) from None
 
 
-def _tried(
+def _run_sample_requests(
     cls: type[Plugin[Any]], settings: dict[str, Any], file: str
 ) -> dict[str, tuple[int, float]]:
     """
@@ -243,57 +260,57 @@ def _tried(
     if isinstance(values, list):
         first = values[0]
         key = ".".join(map(str, first["loc"]))
-        said = f"{key}: {first['msg']}" if key else first["msg"]
+        message = f"{key}: {first['msg']}" if key else first["msg"]
         raise PluginError(
-            f"invalid plugin settings: {said}",
+            f"invalid plugin settings: {message}",
             "pass settings with --settings 'key = \"value\"'",
             file,
         )
-    took: dict[str, tuple[int, float]] = {}
-    head = TRIED[0]
+    timings: dict[str, tuple[int, float]] = {}
+    head = SAMPLE_REQUESTS[0]
 
-    async def tried() -> None:
+    async def run_samples() -> None:
         nonlocal head
-        made = make(cls, settings, FakeContext())
+        instance = make(cls, settings, FakeContext())
         for hook in HOOKS:
-            if hasattr(made, hook) and not waits(getattr(made, hook)):
-                setattr(made, hook, _timed(getattr(made, hook), hook, took))
-        for head in TRIED:
-            for response, body in ANSWERS:
+            if hasattr(instance, hook) and not is_async_hook(getattr(instance, hook)):
+                setattr(instance, hook, _wrap_with_timer(getattr(instance, hook), hook, timings))
+        for head in SAMPLE_REQUESTS:
+            for response, body in SAMPLE_RESPONSES:
                 await call_async(
-                    made, head, body=b"abc" if "POST" in head else b"", response=response,
+                    instance, head, body=b"abc" if "POST" in head else b"", response=response,
                     response_body=body,
                 )  # fmt: skip
-        made.stop()
+        instance.stop()
 
     try:
-        asyncio.run(tried())  # Use one loop, because a plugin may reuse connections.
+        asyncio.run(run_samples())  # Use one loop, because a plugin may reuse connections.
     except (
         ValueError, TypeError, LookupError, AttributeError, ArithmeticError, OSError, RuntimeError,
     ) as error:  # fmt: skip
         first_line = head.partition("\n")[0]
         raise PluginError(
-            f'the plugin failed on the request "{first_line}": {described(error)}',
+            f'the plugin failed on the request "{first_line}": {format_error(error)}',
             "",
             file,
-            line_in(error, file),
+            traceback_line(error, file),
         ) from None
-    return took
+    return timings
 
 
-def _timed(hook: Any, name: str, took: dict[str, tuple[int, float]]) -> Any:
+def _wrap_with_timer(hook: Any, name: str, timings: dict[str, tuple[int, float]]) -> Any:
     def timed(*arguments: Any) -> Any:
         start = perf_counter()
         try:
             return hook(*arguments)
         finally:
-            calls, seconds = took.get(name, (0, 0.0))
-            took[name] = (calls + 1, seconds + perf_counter() - start)
+            calls, seconds = timings.get(name, (0, 0.0))
+            timings[name] = (calls + 1, seconds + perf_counter() - start)
 
     return timed
 
 
-SKELETON = '''"""Describe NAME in one line here. `lb plugin list` shows this line."""
+PLUGIN_TEMPLATE = '''"""Describe NAME in one line here. `lb plugin list` shows this line."""
 
 from __future__ import annotations
 
@@ -325,7 +342,7 @@ class CLASS(Plugin["CLASS.Config"]):
         res.headers.set(self.config.header, "seen")
 '''
 
-TEST = '''"""Tests for the NAME plugin. Run them with `python -m pytest`."""
+TEST_TEMPLATE = '''"""Tests for the NAME plugin. Run them with `python -m pytest`."""
 
 from pathlib import Path
 

@@ -8,23 +8,25 @@ from typing import Any, ClassVar
 
 import click
 
-from lb.cli.admin_client import ProblemError, find_admin, write
-from lb.cli.options import admin_options, note_option, output_option, query
-from lb.cli.output import answer, print_table, put, say, span, utc_time
-from lb.cli.param_types import DURATION, in_units
+from lb.cli.admin_client import ProblemError, find_admin, send_write
+from lb.cli.options import admin_options, note_option, output_option, query_option
+from lb.cli.output import echo, echo_err, format_age, format_utc, print_result, print_table
+from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
-from lb.config.rollout import joined
+from lb.config.rollout import inline_includes
 from lb.errors import OperatorError
 
-ROLLOUT_SECONDS_MAX = 60.0  # For every instance to vote and then apply the config.
+ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
 
-Plain = dict[str, Any]
+JsonDict = dict[str, Any]
 
 
 class RolloutGroup(CommandGroup):
     """The `lb rollout` group, with hints for command names that users often try."""
 
-    MEANT: ClassVar[dict[str, str]] = dict.fromkeys(("start", "deploy", "new"), "rollout apply")
+    SUGGESTIONS: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("start", "deploy", "new"), "rollout apply"
+    )
 
 
 @click.group(cls=RolloutGroup)
@@ -48,7 +50,7 @@ def rollout() -> None:
     help="Restore the previous config automatically unless `lb rollout confirm` is run "
     "within this time.",
 )
-@query(
+@query_option(
     "--force",
     is_flag=True,
     help="Apply the config even if it leaves an upstream without an active backend.",
@@ -68,25 +70,25 @@ def apply(file: str, confirm_within: float | None) -> None:
       lb rollout apply new.toml
       lb rollout apply --confirm-within 5m new.toml
     """
-    body: Plain = {"config": _text(file), "name": os.path.basename(file)}
+    body: JsonDict = {"config": _read_config_text(file), "name": os.path.basename(file)}
     if confirm_within:
-        body["confirm_within"] = in_units(confirm_within)
+        body["confirm_within"] = to_api_duration(confirm_within)
     try:
-        plain = _post("", body)
+        data = _post_rollout("", body)
     except ProblemError as error:
         problem = error.problem
-        answer(problem, lambda: _print_votes(problem.get("rollout") or {}))
+        print_result(problem, lambda: _print_votes(problem.get("rollout") or {}))
         raise
     left_out = [
         f"[{each}] was not rolled out: each instance reads it from its own config file"
-        for each in plain["left_out"]
+        for each in data["left_out"]
     ]
-    since = f" as of revision {plain['revision']}"
-    replaced = f", but has since been {plain['state']}: {plain['reason']}" if plain["ended"] else ""
-    done = f"rollout {plain['id']} became active{since}{replaced}"
-    answer(plain, *left_out, done, lambda: _say_how_long(plain))
-    if not plain["ended"]:
-        _exit_by(plain["members"], plain["id"])
+    since = f" as of revision {data['revision']}"
+    replaced = f", but has since been {data['state']}: {data['reason']}" if data["ended"] else ""
+    message = f"rollout {data['id']} became active{since}{replaced}"
+    print_result(data, *left_out, message, lambda: _print_confirm_deadline(data))
+    if not data["ended"]:
+        _exit_by_member_status(data["members"], data["id"])
 
 
 @rollout.command()
@@ -102,9 +104,9 @@ def status() -> None:
       lb rollout status
       lb rollout status -o json | jq .active
     """
-    plain = find_admin().get("/v1/rollouts").plain
-    answer(plain, lambda: _print_status(plain))
-    _exit_by(plain["members"], plain["active"] or 0, aloud=False)
+    data = find_admin().get("/v1/rollouts").data
+    print_result(data, lambda: _print_status(data))
+    _exit_by_member_status(data["members"], data["active"] or 0, verbose=False)
 
 
 @rollout.command()
@@ -117,20 +119,20 @@ def history() -> None:
     Examples:
       lb rollout history
     """
-    rollouts = find_admin().get("/v1/rollouts").plain["rollouts"]
+    rollouts = find_admin().get("/v1/rollouts").data["rollouts"]
     rows = [
         (
             str(each["id"]),
-            utc_time(each["at"]),
+            format_utc(each["at"]),
             each["state"],
             each["name"],
-            _whose(each),
+            _format_author(each),
             each["reason"],
             each["changed"],
         )
         for each in rollouts
     ]
-    answer(
+    print_result(
         rollouts,
         lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows),
     )
@@ -149,8 +151,8 @@ def confirm() -> None:
     Examples:
       lb rollout confirm
     """
-    plain = _end("confirm")
-    answer(plain, f"rollout {plain['id']} is confirmed")
+    data = _finish_rollout("confirm")
+    print_result(data, f"rollout {data['id']} is confirmed")
 
 
 @rollout.command()
@@ -166,8 +168,8 @@ def rollback() -> None:
     Examples:
       lb rollout rollback --note "error rate increased"
     """
-    plain = _end("rollback")
-    answer(plain, f"rollout {plain['id']} is {plain['state']}")
+    data = _finish_rollout("rollback")
+    print_result(data, f"rollout {data['id']} is {data['state']}")
 
 
 @rollout.command()
@@ -184,47 +186,52 @@ def detach() -> None:
     Examples:
       lb rollout detach
     """
-    plain = _end("detach")
-    answer(
-        plain,
-        f"rollout {plain['id']} is detached; run `lb reload` on each instance to load its own"
+    data = _finish_rollout("detach")
+    print_result(
+        data,
+        f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own"
         " config file",
     )
 
 
-def _end(how: str) -> Plain:
+def _finish_rollout(action: str) -> JsonDict:
     """Confirm, roll back or detach the active rollout. A rollback prefers one that is in voting."""
-    known = find_admin().get("/v1/rollouts").plain
-    id_ = (known["voting"] if how == "rollback" else None) or known["active"]
+    known = find_admin().get("/v1/rollouts").data
+    id_ = (known["voting"] if action == "rollback" else None) or known["active"]
     if id_ is None:
-        raise OperatorError(f"`lb rollout {how}` requires an active rollout, but there is none")
-    return _post(f"/{id_}/{how}", {})
+        raise OperatorError(f"`lb rollout {action}` requires an active rollout, but there is none")
+    return _post_rollout(f"/{id_}/{action}", {})
 
 
-def _post(path: str, body: Plain) -> Plain:
-    return dict(write("POST", f"/v1/rollouts{path}", body, seconds=ROLLOUT_SECONDS_MAX).plain)
+def _post_rollout(path: str, body: JsonDict) -> JsonDict:
+    return dict(send_write("POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S).data)
 
 
-def _print_status(plain: Plain) -> None:
-    active = _find(plain, plain["active"])
+def _print_status(data: JsonDict) -> None:
+    active = _find_rollout(data, data["active"])
     if active is None:
-        say("no rollout is active: each instance uses its own config file")
+        echo_err("no rollout is active: each instance uses its own config file")
     else:
-        put(f"rollout {active['id']}  {active['state']}  {active['name']}, {_whose(active)}")
+        echo(
+            f"rollout {active['id']}  {active['state']}  {active['name']}, {_format_author(active)}"
+        )
         if active["changed"]:
-            put(f"  changed: {active['changed']}")
-        _say_how_long(active)
-    if voting := _find(plain, plain["voting"]):
-        put(f"rollout {voting['id']}  voting  {voting['name']}, {_whose(voting)}")
+            echo(f"  changed: {active['changed']}")
+        _print_confirm_deadline(active)
+    if voting := _find_rollout(data, data["voting"]):
+        echo(f"rollout {voting['id']}  voting  {voting['name']}, {_format_author(voting)}")
         _print_votes(voting)
-    rows = [(name, _source(each), _problem(each)) for name, each in plain["members"].items()]
+    rows = [
+        (name, _format_config_source(each), _format_member_problem(each))
+        for name, each in data["members"].items()
+    ]
     print_table(("INSTANCE", "CONFIG SOURCE", "PROBLEM"), rows)
 
 
-def _text(file: str) -> str:
+def _read_config_text(file: str) -> str:
     """Return a config file and its includes as one text."""
     try:
-        return joined(file)
+        return inline_includes(file)
     except UnicodeDecodeError:
         raise OperatorError(f"cannot read {file}: it is not valid UTF-8") from None
     except ValueError as error:
@@ -233,42 +240,48 @@ def _text(file: str) -> str:
         raise OperatorError(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _find(plain: Plain, id_: int | None) -> Plain | None:
-    return next((each for each in plain["rollouts"] if each["id"] == id_), None)
+def _find_rollout(data: JsonDict, id_: int | None) -> JsonDict | None:
+    return next((each for each in data["rollouts"] if each["id"] == id_), None)
 
 
-def _print_votes(shown: Plain) -> None:
-    for name, vote in shown.get("votes", {}).items():
-        said = vote["vote"] or "has not voted"
-        say(f"  {name}: {said}{', ' + vote['reason'] if 'reason' in vote else ''}")
+def _print_votes(record: JsonDict) -> None:
+    for name, vote in record.get("votes", {}).items():
+        decision = vote["vote"] or "has not voted"
+        echo_err(f"  {name}: {decision}{', ' + vote['reason'] if 'reason' in vote else ''}")
 
 
-def _say_how_long(shown: Plain) -> None:
-    if "confirm_by" in shown:
-        left = span(max(shown["confirm_by"] - datetime.now().timestamp(), 0))
-        at = utc_time(shown["confirm_by"])
-        say(f"the rollout reverts in {left}, at {at}, unless you run `lb rollout confirm`")
+def _print_confirm_deadline(record: JsonDict) -> None:
+    if "confirm_by" in record:
+        remaining = format_age(max(record["confirm_by"] - datetime.now().timestamp(), 0))
+        at = format_utc(record["confirm_by"])
+        echo_err(
+            f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`"
+        )
 
 
-def _exit_by(members: Plain, wanted: int, *, aloud: bool = True) -> None:
-    """Exit with status 1 if any instance is not running rollout `wanted`, and otherwise with 0."""
-    behind = {name: each for name, each in members.items() if each.get("rollout") != wanted}
-    for name, each in behind.items() if aloud else ():
-        say(f"{name} has not applied the rollout: {_problem(each) or 'still pending'}")
+def _exit_by_member_status(members: JsonDict, rollout_id: int, *, verbose: bool = True) -> None:
+    """
+    Exit with status 1 if any instance is not running rollout `rollout_id`, and otherwise with 0.
+    """
+    behind = {name: each for name, each in members.items() if each.get("rollout") != rollout_id}
+    for name, each in behind.items() if verbose else ():
+        echo_err(
+            f"{name} has not applied the rollout: {_format_member_problem(each) or 'still pending'}"
+        )
     click.get_current_context().exit(1 if behind else 0)
 
 
-def _source(member: Plain) -> str:
+def _format_config_source(member: JsonDict) -> str:
     if "rollout" not in member:
         return "?"
     return f"rollout {member['rollout']}" if member["rollout"] else "local file"
 
 
-def _problem(member: Plain) -> str:
+def _format_member_problem(member: JsonDict) -> str:
     return str(member.get("problem") or member.get("error") or "")
 
 
-def _whose(shown: Plain) -> str:
-    by = shown["by"]
+def _format_author(record: JsonDict) -> str:
+    by = record["by"]
     note = f": {by['note']}" if by["note"] else ""
     return f"{by['token'] + ' on ' if by['token'] else ''}{by['member']}{note}"

@@ -13,27 +13,29 @@ from typing import Any, ClassVar
 import click
 
 from lb import __version__
-from lb.cli.output import say_error
-from lb.errors import AccordError, OperatorError, reason_of
-from lb.renames import FLAGS, new_command, renamed
+from lb.cli.output import print_error
+from lb.errors import AccordError, OperatorError, error_reason
+from lb.renames import FLAGS, new_command, rename_message
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
-BEFORE = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
-NOWHERE_TO_WRITE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+LEADING_OPTIONS_KEY = (
+    "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
+)
+WRITE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
-def _words_of(ctx: click.Context | None) -> list[str]:
+def _command_path(ctx: click.Context | None) -> list[str]:
     """Return the command path of a context, without the program name."""
     if ctx is None or ctx.parent is None:
         return []
-    return [*_words_of(ctx.parent), ctx.info_name or ""]
+    return [*_command_path(ctx.parent), ctx.info_name or ""]
 
 
 class CommandGroup(click.Group):
     """A command group that suggests a replacement for an unknown or renamed command."""
 
-    MEANT: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
-    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
+    SUGGESTIONS: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
+    NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """
@@ -47,45 +49,51 @@ class CommandGroup(click.Group):
         """Resolve the subcommand in `args`, or fail with a suggestion."""
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            words = [*_words_of(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
+            words = [*_command_path(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
             if new := new_command(words):
-                ctx.fail(renamed(f"lb {' '.join(words)}", f"lb {new}"))
+                ctx.fail(rename_message(f"lb {' '.join(words)}", f"lb {new}"))
             from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
 
-            known = [each for each in names if each not in self.NEVER_GUESSED]
+            known = [each for each in names if each not in self.NEVER_SUGGESTED]
             close = get_close_matches(name, known, n=1, cutoff=0.65)
             hint = f"; see {ctx.command_path} --help"
-            if name in self.MEANT:
-                hint = f'; use "lb {self.MEANT[name]}"'
+            if name in self.SUGGESTIONS:
+                hint = f'; use "lb {self.SUGGESTIONS[name]}"'
             elif close:
                 hint = f'; did you mean "{close[0]}"?'
             ctx.fail(f'unknown command "{name}"{hint}')
         found, command, rest = super().resolve_command(ctx, args)
         if not isinstance(command, click.Group):
-            rest = [*ctx.meta.pop(BEFORE, ()), *rest]
+            rest = [*ctx.meta.pop(LEADING_OPTIONS_KEY, ()), *rest]
         return found, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands, each with the first clause of its help."""
-        said = {name: each.get_short_help_str(1000) for name, each in self.commands.items()}
-        rows = [(name, re.split(r";|\.$", text)[0] + ".") for name, text in said.items()]
+        help_texts = {name: each.get_short_help_str(1000) for name, each in self.commands.items()}
+        rows = [(name, re.split(r";|\.$", text)[0] + ".") for name, text in help_texts.items()]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
 
 class LazyGroup(CommandGroup):
-    """A group that imports commands on demand. `PLACES` maps names to ("module:name", help)."""
+    """
+    A group that imports commands on demand. `LAZY_COMMANDS` maps names to ("module:name", help).
+    """
 
-    PLACES: ClassVar[dict[str, tuple[str, str]]] = {}
+    LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {}
     HIDDEN: ClassVar[dict[str, str]] = {}  # Internal commands, omitted from the help.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in the order of `PLACES`."""
-        return list(self.PLACES)
+        """Return the command names in the order of `LAZY_COMMANDS`."""
+        return list(self.LAZY_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command, or None if the name is unknown."""
-        target = self.PLACES[cmd_name][0] if cmd_name in self.PLACES else self.HIDDEN.get(cmd_name)
+        target = (
+            self.LAZY_COMMANDS[cmd_name][0]
+            if cmd_name in self.LAZY_COMMANDS
+            else self.HIDDEN.get(cmd_name)
+        )
         if target is None:
             return None
         module, _, attribute = target.partition(":")
@@ -96,13 +104,13 @@ class LazyGroup(CommandGroup):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List commands without loading them."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in self.PLACES.items()])
+            formatter.write_dl([(name, line) for name, (_, line) in self.LAZY_COMMANDS.items()])
 
 
-class Lb(LazyGroup):
+class RootGroup(LazyGroup):
     """The top-level `lb` group. It turns expected errors into a message and an exit status."""
 
-    PLACES: ClassVar[dict[str, tuple[str, str]]] = {
+    LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
         "demo": (
             "run:demo",
             "Run a local demo with sample backends, traffic and the dashboard.",
@@ -151,7 +159,7 @@ class Lb(LazyGroup):
         "version": ("shell:version", "Print the version and build information."),
     }
     HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
-    MEANT: ClassVar[dict[str, str]] = {
+    SUGGESTIONS: ClassVar[dict[str, str]] = {
         "start": "run",
         "serve": "run",
         "restart": "upgrade",
@@ -171,15 +179,15 @@ class Lb(LazyGroup):
         "logs": "events",
         **{each: f"backend {each}" for each in ("add", "drain", "enable", "disable", "remove")},
     }
-    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
+    NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept the options that select an instance before the subcommand as well as after it."""
-        before: list[str] = []
+        leading: list[str] = []
         while args and args[0].partition("=")[0] in INSTANCE_OPTIONS:
             size = 1 if "=" in args[0] else 2
-            before, args = before + args[:size], args[size:]
-        ctx.meta[BEFORE] = before
+            leading, args = leading + args[:size], args[size:]
+        ctx.meta[LEADING_OPTIONS_KEY] = leading
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -187,29 +195,29 @@ class Lb(LazyGroup):
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
-            if new := FLAGS.get(" ".join([*_words_of(error.ctx), error.option_name])):
-                raise click.UsageError(renamed(error.option_name, new), error.ctx) from None
+            if new := FLAGS.get(" ".join([*_command_path(error.ctx), error.option_name])):
+                raise click.UsageError(rename_message(error.option_name, new), error.ctx) from None
             raise
         except OperatorError as error:
-            say_error(error)
+            print_error(error)
             ctx.exit(error.exit_status)
         except AccordError as error:
-            say_error(error)
+            print_error(error)
             ctx.exit(1)
         except OSError as error:
             if error.filename is not None:
                 name = os.fsdecode(error.filename)
-                say_error(OperatorError(f"cannot access {name}: {reason_of(error)}"))
+                print_error(OperatorError(f"cannot access {name}: {error_reason(error)}"))
                 ctx.exit(1)
-            if error.errno not in NOWHERE_TO_WRITE:
+            if error.errno not in WRITE_ERRNOS:
                 raise
             # Discard buffered output, or flushing it at exit would fail again.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            say_error(OperatorError(f"cannot write the output: {error.strerror}"))
+            print_error(OperatorError(f"cannot write the output: {error.strerror}"))
             ctx.exit(1)
 
 
-@click.group(cls=Lb, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="lb", message="%(prog)s %(version)s")
 def lb() -> None:
     """Run and manage Accord, an HTTP load balancer with built-in clustering.

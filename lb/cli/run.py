@@ -16,12 +16,12 @@ import click
 
 from lb import supervisor
 from lb.cli.options import CONFIG_HELP
-from lb.config.addresses import BadAddressError, backend_address, listen_address
+from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.find import find_config
-from lb.errors import StartError, UsageError, reason_of
+from lb.errors import StartError, UsageError, error_reason
 
 if TYPE_CHECKING:
-    from lb.cli.run_tls import Secured
+    from lb.cli.run_tls import TlsSetup
 
 PORT = click.IntRange(1, 65535)
 
@@ -99,10 +99,10 @@ def run(
       lb run --tls www.example.com --to 10.0.0.4:80
     """
     fd, files = words.pop("fd"), words.pop("files")
-    refuse_mixtures(config, listen, to or ((files,) if files else ()), admin, more, **words)
+    validate_run_options(config, listen, to or ((files,) if files else ()), admin, more, **words)
     if to or files:
-        tls = _secured(listen, **words) if words["tls"] else None
-        ctx.exit(run_without_file(listen, (*to, *more), admin, tls, files))
+        tls = _build_tls_setup(listen, **words) if words["tls"] else None
+        ctx.exit(run_without_config_file(listen, (*to, *more), admin, tls, files))
     ctx.exit(supervisor.run(find_config(config, os.environ), fd))
 
 
@@ -147,19 +147,19 @@ def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, grou
 
     if port == admin_port:
         raise UsageError("--port and --admin-port must differ")
-    ctx.exit(lb_demo.run(port, admin_port, backend_port, group=group))
+    ctx.exit(lb_demo.run(port, admin_port, backend_port, cluster=group))
 
 
-def refuse_mixtures(
+def validate_run_options(
     config: str | None,
     listen: tuple[str, ...],
     to: tuple[str, ...],
     admin: str | None,
     more: tuple[str, ...],
-    **words: Any,
+    **options: Any,
 ) -> None:
     """Raise UsageError, with a hint, for an invalid combination of options."""
-    tls = words["tls"]
+    tls = options["tls"]
     if config and (listen or to or admin or tls):
         raise UsageError(
             "-c cannot be combined with --listen, --to, --files, --tls or --admin",
@@ -174,7 +174,7 @@ def refuse_mixtures(
         raise UsageError("--listen needs a backend", "add --to HOST:PORT, or --files DIR")
     if tls and not to:
         raise UsageError("--tls needs a backend", "add --to HOST:PORT, or --files DIR")
-    if not tls and (words["http"] or words["acme"]):
+    if not tls and (options["http"] or options["acme"]):
         raise UsageError("--http and --acme require --tls", "add --tls DOMAIN")
     if to and not listen and not tls:
         raise UsageError(
@@ -187,84 +187,84 @@ def refuse_mixtures(
         )
 
 
-def _secured(listen: tuple[str, ...], **words: Any) -> Secured:
-    from lb.cli.run_tls import secured  # noqa: PLC0415  # only needed with --tls
+def _build_tls_setup(listen: tuple[str, ...], **options: Any) -> TlsSetup:
+    from lb.cli.run_tls import build_tls_setup  # noqa: PLC0415  # only needed with --tls
 
-    return secured(words["tls"], listen, words["http"], words["acme"], os.environ)
+    return build_tls_setup(options["tls"], listen, options["http"], options["acme"], os.environ)
 
 
-def run_without_file(
+def run_without_config_file(
     listen: tuple[str, ...],
     to: tuple[str, ...],
     admin: str | None,
-    tls: Secured | None = None,
+    tls: TlsSetup | None = None,
     files: str = "",
 ) -> int:
     """Run an instance with a generated config and a temporary data directory."""
-    text = config_text(listen, to, admin, tls, files)
+    text = render_config(listen, to, admin, tls, files)
     try:
-        with _own_folder() as folder:
-            path = _written(text, folder)
+        with _temp_directory() as directory:
+            path = _write_config(text, directory)
             if tls:
-                tls.prepare(Path(folder, "state"))
-            return supervisor.run(str(path), stays=True)
+                tls.prepare(Path(directory, "state"))
+            return supervisor.run(str(path), stay_alive=True)
     except KeyboardInterrupt:
         return 0  # Ctrl-C arrived before the supervisor handled signals.
 
 
 @contextmanager
-def _own_folder() -> Iterator[str]:
+def _temp_directory() -> Iterator[str]:
     """Provide a temporary directory and delete it afterwards. Raise StartError on failure."""
     try:
-        folder = tempfile.mkdtemp(prefix="lb-run-")
+        directory = tempfile.mkdtemp(prefix="lb-run-")
     except OSError as error:
-        raise _no_place(error) from None
-    lock = os.open(folder, os.O_RDONLY)
+        raise _temp_dir_error(error) from None
+    lock = os.open(directory, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_SH)  # Stops systemd-tmpfiles from cleaning it up.
-        yield folder
+        yield directory
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         os.close(lock)
 
 
-def _written(text: str, folder: str) -> Path:
-    path = Path(folder, "lb.toml")
+def _write_config(text: str, directory: str) -> Path:
+    path = Path(directory, "lb.toml")
     try:
-        path.write_text(text.replace("{folder}", folder), encoding="utf-8")
+        path.write_text(text.replace("{folder}", directory), encoding="utf-8")
     except OSError as error:
-        raise _no_place(error) from None
+        raise _temp_dir_error(error) from None
     return path
 
 
-def _no_place(error: OSError) -> StartError:
+def _temp_dir_error(error: OSError) -> StartError:
     return StartError(
-        f"cannot create a temporary data directory: {reason_of(error)}",
+        f"cannot create a temporary data directory: {error_reason(error)}",
         "set $TMPDIR to a writable directory",
     )
 
 
-def config_text(
+def render_config(
     listen: tuple[str, ...],
     to: tuple[str, ...],
     admin: str | None,
-    tls: Secured | None = None,
+    tls: TlsSetup | None = None,
     files: str = "",
 ) -> str:
     """Return the config text for these options. The caller must substitute `{folder}`."""
     try:
-        accept = [str(listen_address(text)) for text in (tls.listen if tls else listen)]
-        backends = [str(backend_address(text)) for text in dict.fromkeys(to)]
+        addresses = [str(parse_listen_address(text)) for text in (tls.listen if tls else listen)]
+        backends = [str(parse_backend_address(text)) for text in dict.fromkeys(to)]
     except BadAddressError as error:
         raise UsageError(str(error), error.hint) from None
     lines = ["[node]", 'data_dir = "{folder}/state"', ""]
     if admin:
-        from lb.cli.admin_client import admin_address  # noqa: PLC0415  # also imports the HTTP client
+        from lb.cli.admin_client import normalize_admin_address  # noqa: PLC0415  # also imports the HTTP client
 
-        lines += ["[admin]", f"address = {json.dumps(admin_address(admin))}", ""]
-    lines += tls.sections() if tls else []
-    lines += ["[listener.main]", f"address = {json.dumps(accept)}"]
-    lines += [tls.certificates(), ""] if tls else [""]
+        lines += ["[admin]", f"address = {json.dumps(normalize_admin_address(admin))}", ""]
+    lines += tls.render_sections() if tls else []
+    lines += ["[listener.main]", f"address = {json.dumps(addresses)}"]
+    lines += [tls.render_tls_setting(), ""] if tls else [""]
     if files:
         if not os.path.isdir(files):
             raise UsageError(f"{files} is not a directory", "pass an existing directory to --files")

@@ -10,113 +10,124 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lb.cli.output import say
-from lb.config.addresses import BadAddressError, is_host_name, listen_address
+from lb.cli.output import echo_err
+from lb.config.addresses import BadAddressError, is_host_name, parse_listen_address
 from lb.config.find import state_directory
-from lb.errors import StartError, UsageError, reason_of
-from lb.supervisor.children import environment
+from lb.errors import StartError, UsageError, error_reason
+from lb.supervisor.children import child_environment
 
 HTTPS = ":443"
 HTTP = ":80"  # For ACME HTTP-01 challenges and redirects to HTTPS.
-PRIVATE_FOLDER = 0o700
+PRIVATE_DIR_MODE = 0o700
 # Suffixes that are not in the public DNS (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
 # .internal). Public CAs do not issue certificates for them.
-RESERVED = (
+RESERVED_SUFFIXES = (
     *("localhost", "test", "example", "invalid", "local", "internal", "onion", "alt", "home.arpa"),
     *("corp", "home", "intranet", "lan", "private"),
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Secured:
-    """The TLS settings. `ordered` names use ACME; `own` names get self-signed certificates."""
+class TlsSetup:
+    """
+    The TLS settings. `acme_names` names use ACME; `self_signed_names` names get self-signed
+    certificates.
+    """
 
-    ordered: tuple[str, ...]
-    own: tuple[str, ...]
+    acme_names: tuple[str, ...]
+    self_signed_names: tuple[str, ...]
     listen: tuple[str, ...]
     http: str | None
-    authority: str | None
-    state: Path
+    acme_url: str | None
+    state_dir: Path
 
-    def certificates(self) -> str:
+    def render_tls_setting(self) -> str:
         """Return the listener's `tls` setting as a TOML line."""
-        made = (
+        self_signed = (
             f"{{ cert = {json.dumps(str(cert))}, key = {json.dumps(str(key))} }}"
-            for cert, key in map(self._files, self.own)
+            for cert, key in map(self._cert_and_key_paths, self.self_signed_names)
         )
-        ordered = f"{{ acme = {json.dumps(self.ordered)} }}"
-        return f"tls = [{', '.join([*([ordered] if self.ordered else []), *made])}]"
+        acme_names = f"{{ acme = {json.dumps(self.acme_names)} }}"
+        return f"tls = [{', '.join([*([acme_names] if self.acme_names else []), *self_signed])}]"
 
-    def sections(self) -> list[str]:
+    def render_sections(self) -> list[str]:
         """Return the TOML lines for the ACME section and the plain HTTP listener."""
         lines = []
-        if self.authority:
-            lines += ["[acme]", f"directory = {json.dumps(self.authority)}", ""]
+        if self.acme_url:
+            lines += ["[acme]", f"directory = {json.dumps(self.acme_url)}", ""]
         if self.http:
             lines += ["[listener.plain]", f"address = {json.dumps(self.http)}"]
-            lines += [f'plugins = [{{ use = "redirect", {self._redirect()} }}]', ""]
+            lines += [f'plugins = [{{ use = "redirect", {self._render_redirect()} }}]', ""]
         return lines
 
     def prepare(self, data_dir: Path) -> None:
         """Create self-signed certificates, and store ACME state outside the temporary data_dir."""
-        kept = self.state / "acme"
+        acme_dir = self.state_dir / "acme"
         try:
-            for folder in (data_dir, kept, self.state / "self-signed"):
-                folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
-            (data_dir / "acme").symlink_to(kept.absolute())
+            for directory in (data_dir, acme_dir, self.state_dir / "self-signed"):
+                directory.mkdir(PRIVATE_DIR_MODE, parents=True, exist_ok=True)
+            (data_dir / "acme").symlink_to(acme_dir.absolute())
         except OSError as error:
             raise StartError(
-                f"cannot store certificates in {self.state}: {reason_of(error)}",
+                f"cannot store certificates in {self.state_dir}: {error_reason(error)}",
                 "set $XDG_STATE_HOME to a directory that this user can write to",
             ) from None
-        for name in self.own:
-            cert, key = self._files(name)
-            words = [sys.executable, "-m", "lb.cli.self_signed", name, str(cert), str(key)]
-            done = subprocess.run(words, env=environment(), capture_output=True, check=False)
-            if done.returncode:
-                raise StartError(done.stderr.decode(errors="replace").strip().removeprefix("lb: "))
-            say(
+        for name in self.self_signed_names:
+            cert, key = self._cert_and_key_paths(name)
+            argv = [sys.executable, "-m", "lb.cli.self_signed", name, str(cert), str(key)]
+            result = subprocess.run(argv, env=child_environment(), capture_output=True, check=False)
+            if result.returncode:
+                raise StartError(
+                    result.stderr.decode(errors="replace").strip().removeprefix("lb: ")
+                )
+            echo_err(
                 f"{name}: using a self-signed certificate, because public CAs do not issue for"
                 " this name"
             )
-            say(f"    clients must trust it explicitly, for example: curl --cacert {cert}")
-        if self.ordered:
-            say(
-                f"{', '.join(self.ordered)}: certificates are obtained automatically and stored in"
-                f" {kept}"
+            echo_err(f"    clients must trust it explicitly, for example: curl --cacert {cert}")
+        if self.acme_names:
+            echo_err(
+                f"{', '.join(self.acme_names)}: certificates are obtained "
+                "automatically and stored in"
+                f" {acme_dir}"
             )
 
-    def _files(self, name: str) -> tuple[Path, Path]:
-        place = self.state / "self-signed" / name.replace("*", "_")
-        return place.with_name(f"{place.name}.pem"), place.with_name(f"{place.name}.key")
+    def _cert_and_key_paths(self, name: str) -> tuple[Path, Path]:
+        stem = self.state_dir / "self-signed" / name.replace("*", "_")
+        return stem.with_name(f"{stem.name}.pem"), stem.with_name(f"{stem.name}.key")
 
-    def _redirect(self) -> str:
+    def _render_redirect(self) -> str:
         """Return the redirect settings. ACME names are assumed to be public on port 443."""
         port = self.listen[0].rpartition(":")[2]
-        if self.ordered or port == "443" or not port.isdigit():
+        if self.acme_names or port == "443" or not port.isdigit():
             return "https = true"
         return f'to = "https://{{host}}:{port}{{path}}?{{query}}"'
 
 
-def secured(
+def build_tls_setup(
     names: Sequence[str],
     listen: tuple[str, ...],
     http: str | None,
-    authority: str | None,
+    acme_url: str | None,
     environ: Mapping[str, str],
-) -> Secured:
+) -> TlsSetup:
     """Validate the TLS options and return the settings. Raise UsageError if they are invalid."""
-    read = list(dict.fromkeys(map(_read, names)))
-    own = tuple(each for each in read if is_private(each, asked=authority is not None))
-    ordered = tuple(each for each in read if each not in own)
-    if own and ordered:  # A name still awaiting ACME would get the self-signed certificate.
+    normalized = list(dict.fromkeys(map(_normalize_name, names)))
+    self_signed = tuple(
+        each for each in normalized if needs_self_signed_cert(each, custom_ca=acme_url is not None)
+    )
+    acme_names = tuple(each for each in normalized if each not in self_signed)
+    if (
+        self_signed and acme_names
+    ):  # A name still awaiting ACME would get the self-signed certificate.
         raise UsageError(
-            f"cannot combine {own[0]}, which needs a self-signed certificate, with {ordered[0]},"
+            f"cannot combine {self_signed[0]}, which needs a self-signed "
+            f"certificate, with {acme_names[0]},"
             " which gets one from a CA",
             "run a separate instance for each, with different --listen and --http addresses, or"
             " use a config file",
         )
-    for name in ordered:
+    for name in acme_names:
         if name.startswith("*."):
             raise UsageError(
                 f'"{name}" is a wildcard and needs the ACME DNS challenge,'
@@ -124,28 +135,30 @@ def secured(
                 "list each name, or obtain the certificate with certbot; see docs/how-to/tls.md",
             )
     try:
-        plain = str(listen_address(http)) if http else None
+        http_address = str(parse_listen_address(http)) if http else None
     except BadAddressError as error:
         raise UsageError(str(error), error.hint) from None
-    if plain is None and (ordered or not listen):
-        plain = HTTP
+    if http_address is None and (acme_names or not listen):
+        http_address = HTTP
     state = Path(state_directory(environ))
-    return Secured(ordered, own, listen or (HTTPS,), plain, authority, state)
+    return TlsSetup(acme_names, self_signed, listen or (HTTPS,), http_address, acme_url, state)
 
 
-def is_private(name: str, *, asked: bool = False) -> bool:
+def needs_self_signed_cert(name: str, *, custom_ca: bool = False) -> bool:
     """
     Return whether a name or IP address needs a self-signed certificate.
 
-    `asked` means that `--acme` was given. That CA may be private and issue for internal names.
+    `custom_ca` means that `--acme` was given. That CA may be private and issue for internal names.
     """
     name = name.removeprefix("*.")
     if not is_host_name(name) or name == "localhost" or name.endswith(".localhost"):
         return True
-    return not asked and ("." not in name or f".{name}".endswith(tuple(f".{e}" for e in RESERVED)))
+    return not custom_ca and (
+        "." not in name or f".{name}".endswith(tuple(f".{e}" for e in RESERVED_SUFFIXES))
+    )
 
 
-def _read(text: str) -> str:
+def _normalize_name(text: str) -> str:
     """Validate and normalize a host name, wildcard or IP address."""
     name = text.lower().removesuffix(".")
     try:

@@ -10,11 +10,11 @@ from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
 from lb import __version__
 from lb.cli.options import output_option
-from lb.cli.output import answer
+from lb.cli.output import print_result
 from lb.ipc.build_id import is_compiled
 
 # click's own script uses bash's word splitting, which breaks addresses at each colon.
-BASH = """\
+BASH_SCRIPT = """\
 %(complete_func)s() {
     local line="${COMP_LINE:0:COMP_POINT}" type value cut=
     local -a words
@@ -36,10 +36,10 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 """
 
 
-class Bash(BashComplete):
+class ColonAwareBashComplete(BashComplete):
     """click's bash completion, with a script that handles colons."""
 
-    source_template = BASH
+    source_template = BASH_SCRIPT
 
 
 @click.command()
@@ -57,8 +57,8 @@ def version() -> None:
     tls = " ".join(OPENSSL_VERSION.split()[:2])  # Omit the release date.
     kind = "compiled" if compiled else "pure Python"
     line = f"lb {__version__} ({kind}), Python {python}, {tls}"
-    plain = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled}
-    answer(plain, lambda: click.echo(line))
+    data = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled}
+    print_result(data, lambda: click.echo(line))
 
 
 @click.command()
@@ -75,5 +75,5 @@ def completion(ctx: click.Context, shell: str) -> None:
       eval "$(lb completion zsh)"
       lb completion fish | source
     """
-    made = {"bash": Bash, "zsh": ZshComplete, "fish": FishComplete}[shell]
-    click.echo(made(ctx.find_root().command, {}, "lb", "_LB_COMPLETE").source())
+    completer = {"bash": ColonAwareBashComplete, "zsh": ZshComplete, "fish": FishComplete}[shell]
+    click.echo(completer(ctx.find_root().command, {}, "lb", "_LB_COMPLETE").source())

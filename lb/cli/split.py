@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.admin_client import find_admin, path_of, write
-from lb.cli.backends import tell, wait_option
+from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.backends import print_write_result, wait_option
 from lb.cli.completion import route_names
-from lb.cli.events import whose
-from lb.cli.options import admin_options, all_of, note_option, output_option
-from lb.cli.output import answer, print_table
+from lb.cli.events import format_actor
+from lb.cli.options import admin_options, combine_options, note_option, output_option
+from lb.cli.output import print_result, print_table
 from lb.cli.root import CommandGroup
 from lb.errors import UsageError
 
@@ -28,7 +28,7 @@ def split() -> None:
     """
 
 
-write_options = all_of(admin_options, output_option, wait_option, note_option)
+write_options = combine_options(admin_options, output_option, wait_option, note_option)
 
 
 @split.command("set")
@@ -45,17 +45,17 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     Examples:
       lb split set shop api=99% canary=1%
     """
-    said = {}
+    percentages = {}
     for text in shares:
         name, equals, share = text.partition("=")
-        if not equals or not name or name in said:
+        if not equals or not name or name in percentages:
             raise UsageError(
                 f'"{text}" is not a valid share of the traffic',
                 "list each upstream once with its percentage, such as api=99%",
             )
-        said[name] = share
-    written = write("PUT", path_of("v1", "splits", route), {"shares": said})
-    tell(written, f"{route} is now split: {' '.join(shares)}")
+        percentages[name] = share
+    response = send_write("PUT", api_path("v1", "splits", route), {"shares": percentages})
+    print_write_result(response, f"{route} is now split: {' '.join(shares)}")
 
 
 @split.command()
@@ -68,8 +68,8 @@ def reset(route: str) -> None:
     Examples:
       lb split reset shop
     """
-    tell(
-        write("DELETE", path_of("v1", "splits", route)),
+    print_write_result(
+        send_write("DELETE", api_path("v1", "splits", route)),
         f"{route} uses the split from the config file again",
     )
 
@@ -84,14 +84,14 @@ def list_splits() -> None:
     Examples:
       lb split list
     """
-    plain = find_admin().get("/v1/splits").plain
+    data = find_admin().get("/v1/splits").data
     rows = [
         (
             each["route"],
             " ".join(f"{name}={share}" for name, share in each["shares"].items()),
             each["source"],
-            whose(each["changed"]["by"]) if each["changed"] else "-",
+            format_actor(each["changed"]["by"]) if each["changed"] else "-",
         )
-        for each in plain["splits"]
+        for each in data["splits"]
     ]
-    answer(plain, lambda: print_table(("ROUTE", "SHARES", "SOURCE", "BY"), rows))
+    print_result(data, lambda: print_table(("ROUTE", "SHARES", "SOURCE", "BY"), rows))

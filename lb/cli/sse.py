@@ -18,23 +18,23 @@ class StreamEndedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class StreamedEvent:
-    """One server-sent event. `number` is its `id` field, if it has one."""
+class ServerSentEvent:
+    """One server-sent event. `id` is its `id` field, if it has one."""
 
     kind: str
-    number: int | None
-    plain: dict[str, Any]
+    id: int | None
+    data: dict[str, Any]
 
 
-def events_of(response: HTTPResponse) -> Iterator[StreamedEvent]:
+def read_events(response: HTTPResponse) -> Iterator[ServerSentEvent]:
     """Yield events until the stream ends, and then raise StreamEndedError."""
-    kind, number, data = "message", None, ""
+    kind, event_id, data = "message", None, ""
     while True:
-        line = _line(response)
+        line = _read_line(response)
         if line == "":
             if data:
-                yield StreamedEvent(kind, number, _object(data))
-            kind, number, data = "message", None, ""
+                yield ServerSentEvent(kind, event_id, _parse_data(data))
+            kind, event_id, data = "message", None, ""
             continue
         field, _, value = line.partition(":")
         value = value.removeprefix(" ")
@@ -42,14 +42,14 @@ def events_of(response: HTTPResponse) -> Iterator[StreamedEvent]:
             case "event":
                 kind = value
             case "id" if value.isascii() and value.isdigit():
-                number = int(value)
+                event_id = int(value)
             case "data":
                 data = f"{data}\n{value}" if data else value
             case _:
                 continue  # Ignore keep-alive comments and unknown fields.
 
 
-def _line(response: HTTPResponse) -> str:
+def _read_line(response: HTTPResponse) -> str:
     from http.client import HTTPException  # noqa: PLC0415  # already loaded by the caller
 
     try:
@@ -63,9 +63,9 @@ def _line(response: HTTPResponse) -> str:
     return raw.rstrip(b"\r\n").decode(errors="replace")
 
 
-def _object(data: str) -> dict[str, Any]:
+def _parse_data(data: str) -> dict[str, Any]:
     try:
-        plain = json.loads(data)
+        parsed = json.loads(data)
     except ValueError:
         raise StreamEndedError("an event from the admin API is not valid JSON") from None
-    return plain if isinstance(plain, dict) else {"data": plain}
+    return parsed if isinstance(parsed, dict) else {"data": parsed}

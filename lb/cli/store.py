@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.admin_client import write
+from lb.cli.admin_client import send_write
 from lb.cli.options import admin_options, note_option, output_option
-from lb.cli.output import answer
+from lb.cli.output import print_result
 from lb.cli.root import CommandGroup
-from lb.config.secrets import read_file
+from lb.config.secrets import read_secret_file
 from lb.errors import UsageError
 
-SECONDS_MAX = 25.0
+MIGRATE_TIMEOUT_S = 25.0
 
 
 @click.group(cls=CommandGroup)
@@ -71,18 +71,18 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     body = {"to": to or ""}
     if password_file is not None:
         try:
-            body["password"] = read_file(password_file).strip()
+            body["password"] = read_secret_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {password_file}: {error}") from None
-    plain = write("POST", "/v1/store/migrate", body, seconds=SECONDS_MAX).plain
-    done = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
+    data = send_write("POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S).data
+    message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
-        done = (
+        message = (
             "migration cancelled: the cluster state stays where it is, at revision "
-            f"{plain['revision']}"
+            f"{data['revision']}"
         )
     elif to == "members":
-        done = (
+        message = (
             "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
         )
-    answer(plain, done)
+    print_result(data, message)

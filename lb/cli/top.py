@@ -15,13 +15,13 @@ from typing import Final
 
 import click
 
-from lb.cli.admin_client import Admin, find_admin
+from lb.cli.admin_client import AdminClient, find_admin
 from lb.cli.options import admin_options
-from lb.cli.top_view import Act, Line, Screen
+from lb.cli.top_view import ApiAction, Line, Screen
 from lb.errors import AccordError, UsageError
-from lb.support.sanitize import printable
+from lb.support.sanitize import sanitize
 
-EVERY_SECONDS: Final = 1.0
+REFRESH_INTERVAL_S: Final = 1.0
 TICK_MS: Final = 100
 ROWS_MAX: Final = 2_000
 
@@ -48,60 +48,62 @@ def top() -> None:
     instance = find_admin()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
-    instance.ask("GET", "/v1/overview", query={"limit": "0"})  # Report errors before curses starts.
+    instance.request(
+        "GET", "/v1/overview", query={"limit": "0"}
+    )  # Report errors before curses starts.
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
     try:
-        curses.wrapper(_show, instance, Screen())
+        curses.wrapper(_main_loop, instance, Screen())
     except curses.error as error:
         raise UsageError(f"cannot draw on this terminal: {error}", "check $TERM") from None
 
 
-def _show(window: curses.window, instance: Admin, screen: Screen) -> None:
-    tones = _tones()
+def _main_loop(window: curses.window, instance: AdminClient, screen: Screen) -> None:
+    styles = _init_styles()
     window.timeout(TICK_MS)
     with suppress(curses.error):  # Some terminals cannot hide the cursor.
         curses.curs_set(0)
-    next_look = 0.0
+    next_refresh = 0.0
     while not screen.done:
-        if monotonic() >= next_look:
-            _look(instance, screen)
-            next_look = monotonic() + EVERY_SECONDS
-        _draw(window, screen, tones)
+        if monotonic() >= next_refresh:
+            _refresh_data(instance, screen)
+            next_refresh = monotonic() + REFRESH_INTERVAL_S
+        _draw(window, screen, styles)
         try:
             key = window.get_wch()
         except curses.error:
             continue  # No key was pressed.
         except KeyboardInterrupt:
             return
-        if act := screen.press(_named(key)):
-            _do(instance, screen, act)
-        next_look = 0.0
+        if action := screen.handle_key(_key_name(key)):
+            _send_action(instance, screen, action)
+        next_refresh = 0.0
 
 
-def _look(instance: Admin, screen: Screen) -> None:
-    query = {"limit": str(ROWS_MAX), "find": screen.find}
+def _refresh_data(instance: AdminClient, screen: Screen) -> None:
+    query = {"limit": str(ROWS_MAX), "find": screen.search}
     try:
-        screen.overview = instance.ask("GET", "/v1/overview", query=query).plain
+        screen.overview = instance.request("GET", "/v1/overview", query=query).data
         if screen.clients is not None:
-            screen.clients = instance.get("/v1/clients").plain["clients"]
-        if path := screen.asks_for():
-            screen.details = instance.get(path, view="cluster").plain
+            screen.clients = instance.get("/v1/clients").data["clients"]
+        if path := screen.details_path():
+            screen.details = instance.get(path, view="cluster").data
     except AccordError as error:
-        screen.note = f"{error.message}; the data shown is out of date"
+        screen.message = f"{error.message}; the data shown is out of date"
 
 
-def _do(instance: Admin, screen: Screen, act: Act) -> None:
-    method, path, body, done = act
+def _send_action(instance: AdminClient, screen: Screen, action: ApiAction) -> None:
+    method, path, body, message = action
     try:
-        instance.ask(method, path, body)
-        screen.note = done
+        instance.request(method, path, body)
+        screen.message = message
     except AccordError as error:
-        screen.note = f"refused: {error.message}"
+        screen.message = f"refused: {error.message}"
 
 
-def _named(key: int | str) -> str:
+def _key_name(key: int | str) -> str:
     names: dict[int | str, str] = {
         curses.KEY_UP: "up",
         curses.KEY_DOWN: "down",
@@ -114,31 +116,33 @@ def _named(key: int | str) -> str:
     return names.get(key, key if isinstance(key, str) else "")
 
 
-def _tones() -> dict[str, int]:
-    tones = {"faint": curses.A_DIM, "head": curses.A_BOLD, "odd": curses.A_BOLD}
+def _init_styles() -> dict[str, int]:
+    styles = {"faint": curses.A_DIM, "head": curses.A_BOLD, "odd": curses.A_BOLD}
     if not curses.has_colors() or os.environ.get("NO_COLOR"):
-        return tones
+        return styles
     curses.use_default_colors()
     colours = {"good": curses.COLOR_GREEN, "warn": curses.COLOR_YELLOW, "bad": curses.COLOR_RED}
-    for number, (tone, colour) in enumerate(colours.items(), start=1):
-        curses.init_pair(number, colour, -1)
-        tones[tone] = curses.color_pair(number)
-    return tones
+    for pair, (name, colour) in enumerate(colours.items(), start=1):
+        curses.init_pair(pair, colour, -1)
+        styles[name] = curses.color_pair(pair)
+    return styles
 
 
-def _draw(window: curses.window, screen: Screen, tones: dict[str, int]) -> None:
+def _draw(window: curses.window, screen: Screen, styles: dict[str, int]) -> None:
     height, width = window.getmaxyx()
-    head, body = list(screen.head(width)), list(screen.lines(width))
-    room = max(0, height - len(head) - 2)
-    at = next((i for i, line in enumerate(body) if line.row == screen.chosen), 0)
-    first = max(0, min(at - room // 2, len(body) - room)) if screen.chosen else 0
+    head, body = list(screen.header_lines(width)), list(screen.body_lines(width))
+    body_height = max(0, height - len(head) - 2)
+    selected = next((i for i, line in enumerate(body) if line.row == screen.selected), 0)
+    first = (
+        max(0, min(selected - body_height // 2, len(body) - body_height)) if screen.selected else 0
+    )
     window.erase()
-    shown = [*head, Line(""), *body[first : first + room]]
-    for row, line in enumerate([*shown[: height - 1], screen.foot()]):
-        style = tones.get(line.tone, 0)
-        if line.row is not None and line.row == screen.chosen:
+    shown = [*head, Line(""), *body[first : first + body_height]]
+    for row, line in enumerate([*shown[: height - 1], screen.footer_line()]):
+        style = styles.get(line.style, 0)
+        if line.row is not None and line.row == screen.selected:
             style |= curses.A_REVERSE
-        place = height - 1 if row == min(len(shown), height - 1) else row
+        y = height - 1 if row == min(len(shown), height - 1) else row
         # The last cell of the last line cannot be written without scrolling.
-        window.addnstr(place, 0, printable(line.text), width - 1, style)
+        window.addnstr(y, 0, sanitize(line.text), width - 1, style)
     window.refresh()

@@ -7,38 +7,45 @@ from dataclasses import dataclass, field
 from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
-from lb.cli.admin_client import path_of
-from lb.cli.backends import seen_by
-from lb.cli.events import intent_of, whose
-from lb.cli.output import milliseconds, span, utc_time
+from lb.cli.admin_client import api_path
+from lb.cli.backends import format_member_view
+from lb.cli.events import format_actor, format_admin_state
+from lb.cli.output import format_age, format_ms, format_utc
 
-KEYS: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
-CLIENT_KEYS: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
-NAME_MIN: Final = 16
-WHY_MAX: Final = 24  # Optional columns are dropped to fit names and this much of the problem text.
-EVER: Final = "requests", "errors", "retries", "ejections"
+KEY_HELP: Final = (
+    "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
+)
+CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
+NAME_WIDTH_MIN: Final = 16
+REASON_WIDTH_MAX: Final = (
+    24  # Optional columns are dropped to fit names and this much of the problem text.
+)
+TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
-Plain = dict[str, Any]
-Row = tuple[str, str]  # (upstream, backend key), or ("", client).
-Act = tuple[str, str, Plain | None, str]  # (method, path, body, success message)
+JsonDict = dict[str, Any]
+RowKey = tuple[str, str]  # (upstream, backend key), or ("", client).
+ApiAction = tuple[str, str, JsonDict | None, str]  # (method, path, body, success message)
 
 
 class Line(NamedTuple):
-    """A screen line. `tone` is its style: good, warn, bad, odd, faint, head or ""."""
+    """A screen line. `style` is its style: good, warn, bad, odd, faint, head or ""."""
 
     text: str
-    tone: str = ""
-    row: Row | None = None
+    style: str = ""
+    row: RowKey | None = None
 
 
 class Column(NamedTuple):
-    """A table column. If space is short, the highest `rank` is dropped first; rank 0 never is."""
+    """
+    A table column. If space is short, the highest `drop_priority` is dropped first; rank 0 never
+    is.
+    """
 
     title: str
-    form: str
-    rank: int
-    show: Callable[[Plain], object]
+    format_spec: str
+    drop_priority: int
+    get_value: Callable[[JsonDict], object]
 
 
 COLUMNS: Final = (
@@ -48,8 +55,8 @@ COLUMNS: Final = (
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
     Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"]),
     Column("FAIL/S", ">6", 1, lambda each: f"{each['failures_per_s']:.1f}"),
-    Column("P50", ">7", 4, lambda each: milliseconds(each["p50_ms"])),
-    Column("P99", ">7", 3, lambda each: milliseconds(each["p99_ms"])),
+    Column("P50", ">7", 4, lambda each: format_ms(each["p50_ms"])),
+    Column("P99", ">7", 3, lambda each: format_ms(each["p99_ms"])),
 )
 CLIENT_COLUMNS: Final = (
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
@@ -60,151 +67,174 @@ CLIENT_COLUMNS: Final = (
 
 @dataclass(slots=True)
 class Screen:
-    """The UI state. `press` updates it and returns any API request for the caller to send."""
+    """The UI state. `handle_key` updates it and returns any API request for the caller to send."""
 
-    overview: Plain = field(default_factory=dict)
-    chosen: Row | None = None
-    find: str = ""
-    finding: bool = False
-    note: str = ""
+    overview: JsonDict = field(default_factory=dict)
+    selected: RowKey | None = None
+    search: str = ""
+    searching: bool = False
+    message: str = ""
     done: bool = False
-    clients: list[Plain] | None = None  # Set only in the client view.
-    opened: bool = False  # Whether the selected row's detail view is shown.
-    details: Plain = field(default_factory=dict)  # The response for the path from `asks_for`.
+    clients: list[JsonDict] | None = None  # Set only in the client view.
+    details_open: bool = False  # Whether the selected row's detail view is shown.
+    details: JsonDict = field(
+        default_factory=dict
+    )  # The response for the path from `details_path`.
 
-    def lines(self, width: int) -> Iterator[Line]:
+    def body_lines(self, width: int) -> Iterator[Line]:
         """Yield the lines below the header."""
-        row = self._row() if self.opened else None
+        row = self._selected_row() if self.details_open else None
         if self.clients is not None:
-            yield from _client(row, width) if row else _clients(self.clients, width)
+            yield from (
+                _client_detail_lines(row, width)
+                if row
+                else _client_table_lines(self.clients, width)
+            )
         elif row:
-            yield from _backend(row, self.details, width)
+            yield from _backend_detail_lines(row, self.details, width)
         else:
-            yield from self._backends(width)
+            yield from self._backend_table_lines(width)
 
-    def head(self, width: int) -> Iterator[Line]:
+    def header_lines(self, width: int) -> Iterator[Line]:
         """Yield the header lines: instance status, traffic and alarms."""
-        for line in self._head():
-            yield from _folded(line, width)
+        for line in self._unwrapped_header_lines():
+            yield from _wrap_line(line, width)
 
-    def _head(self) -> Iterator[Line]:
-        told = self.overview
-        if not told:
+    def _unwrapped_header_lines(self) -> Iterator[Line]:
+        overview = self.overview
+        if not overview:
             yield Line("connecting")
             return
-        state = "stopping" if told["stopping"] else "ready" if told["ready"] else "not ready"
-        group = told["cluster"]
-        leads = (
-            "is the leader" if group["role"] == "leader" else f"leader {group['leader'] or 'none'}"
+        state = (
+            "stopping" if overview["stopping"] else "ready" if overview["ready"] else "not ready"
         )
-        tone = "good" if told["ready"] and group["quorum"] else "bad"
-        quorum = "" if group["quorum"] else ", no quorum: writes are refused"
-        yield Line(f"{told['name']}  {state}  {leads}{quorum}  up {span(told['uptime_s'])}", tone)
-        traffic = told["traffic"]
+        cluster = overview["cluster"]
+        leadership = (
+            "is the leader"
+            if cluster["role"] == "leader"
+            else f"leader {cluster['leader'] or 'none'}"
+        )
+        style = "good" if overview["ready"] and cluster["quorum"] else "bad"
+        quorum = "" if cluster["quorum"] else ", no quorum: writes are refused"
+        yield Line(
+            (
+                f"{overview['name']}  {state}  {leadership}{quorum}  up "
+                f"{format_age(overview['uptime_s'])}"
+            ),
+            style,
+        )
+        traffic = overview["traffic"]
         total = sum(traffic[each] for each in ("2xx", "3xx", "4xx", "5xx"))
         http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic.get("http2") else ""
-        kept = sum(route.get("kept", 0.0) for route in told.get("routes", ()))
-        hits = f", {min(kept / total, 1):.0%} from the cache" if kept and total else ""
+        cached = sum(route.get("kept", 0.0) for route in overview.get("routes", ()))
+        hits = f", {min(cached / total, 1):.0%} from the cache" if cached and total else ""
         yield Line(
             f"{total:.1f} requests/s{http2}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
-            f" 5xx  p50 {milliseconds(traffic['p50_ms'])}  p99 {milliseconds(traffic['p99_ms'])} "
+            f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
             f" {traffic['connections']} connections"
         )
         if failures := traffic.get("failures"):
             yield Line(failures, "warn")
-        for alarm in told.get("alarms", ()):
+        for alarm in overview.get("alarms", ()):
             yield Line(alarm["text"], "bad")
-        for text in told.get("elsewhere", ()):
+        for text in overview.get("elsewhere", ()):
             yield Line(text, "warn")
 
-    def foot(self) -> Line:
+    def footer_line(self) -> Line:
         """Return the bottom line: the search prompt, the last message or the key help."""
-        if self.finding:
-            return Line(f"find: {self.find}_")
-        keys = KEYS if self.clients is None else CLIENT_KEYS
-        if self.opened:
+        if self.searching:
+            return Line(f"find: {self.search}_")
+        keys = KEY_HELP if self.clients is None else CLIENT_KEY_HELP
+        if self.details_open:
             keys = keys.replace("enter details", "enter back")
-        return Line(self.note, "head") if self.note else Line(keys, "faint")
+        return Line(self.message, "head") if self.message else Line(keys, "faint")
 
-    def asks_for(self) -> str:
+    def details_path(self) -> str:
         """Return the API path for the open backend's details, or "" if no fetch is needed."""
-        if not self.opened or self.details or self.chosen is None or self.clients is not None:
+        if (
+            not self.details_open
+            or self.details
+            or self.selected is None
+            or self.clients is not None
+        ):
             return ""
-        upstream, key = self.chosen
-        return path_of("v1", "upstreams", upstream, "backends", key)
+        upstream, key = self.selected
+        return api_path("v1", "upstreams", upstream, "backends", key)
 
-    def press(self, key: str) -> Act | None:
+    def handle_key(self, key: str) -> ApiAction | None:
         """Handle a key: a character, or `up`, `down`, `enter` or `back`."""
-        self.note, self.details = "", {}
-        if self.finding:
-            self._type(key)
+        self.message, self.details = "", {}
+        if self.searching:
+            self._handle_search_key(key)
             return None
         match key:
             case "q":
                 self.done = True
             case "enter" | "back" | "\x1b":
-                self._open(key == "enter" and not self.opened)
+                self._set_details_open(key == "enter" and not self.details_open)
             case "/" if self.clients is None:
-                self._open(False)
-                self.finding, self.find = True, ""
+                self._set_details_open(False)
+                self.searching, self.search = True, ""
             case "up" | "k":
-                self._move(-1)
+                self._move_selection(-1)
             case "down" | "j":
-                self._move(1)
+                self._move_selection(1)
             case "c":
-                self._open(False)
-                self.clients, self.chosen = ([] if self.clients is None else None), None
-            case "b" | "u" if self.clients is not None and self.chosen:
-                return self._steer_client(key, self.chosen[1])
+                self._set_details_open(False)
+                self.clients, self.selected = ([] if self.clients is None else None), None
+            case "b" | "u" if self.clients is not None and self.selected:
+                return self._client_action(key, self.selected[1])
             case "d" | "e" | "x" | "+" | "-" if self.clients is None:
-                return self._act(key)
+                return self._backend_action(key)
             case _:
                 pass  # Ignore other keys.
         return None
 
-    def _backends(self, width: int) -> Iterator[Line]:
+    def _backend_table_lines(self, width: int) -> Iterator[Line]:
         upstreams = self.overview.get("upstreams", ())
         rows = [each for upstream in upstreams for each in upstream["backends"]]
-        table = _Layout(COLUMNS, [(each["key"], _trouble(each)) for each in rows], width)
-        yield table.titles("BACKEND")
+        table = _TableLayout(
+            COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width
+        )
+        yield table.header_line("BACKEND")
         for upstream in upstreams:
-            if self.find and not upstream["found"]:
+            if self.search and not upstream["found"]:
                 continue
             total = sum(upstream[each] for each in ("2xx", "3xx", "4xx", "5xx"))
-            more = " over HTTP/2" if upstream.get("protocol") == "h2" else ""
-            more += f", {upstream['queue']} queued" if upstream["queue"] else ""
-            more += ", panic mode: health status is ignored" if upstream["panic"] else ""
+            suffix = " over HTTP/2" if upstream.get("protocol") == "h2" else ""
+            suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
+            suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
                 f"{upstream['name']}  {upstream['usable']} of {upstream['all']} usable,"
-                f" {total:.1f} requests/s{more}",
+                f" {total:.1f} requests/s{suffix}",
                 "head" if upstream["usable"] == upstream["all"] else "warn",
             )
             for backend in upstream["backends"]:
-                text = table.row(backend["key"], backend, _trouble(backend))
-                yield Line(text, _tone(backend), (upstream["name"], backend["key"]))
-            if (left := upstream["found"] - len(upstream["backends"])) > 0:
-                yield Line(f"  and {left} more: press / to search", "faint")
+                text = table.format_row(backend["key"], backend, _format_problem(backend))
+                yield Line(text, _backend_style(backend), (upstream["name"], backend["key"]))
+            if (hidden := upstream["found"] - len(upstream["backends"])) > 0:
+                yield Line(f"  and {hidden} more: press / to search", "faint")
 
-    def _row(self) -> Plain | None:
+    def _selected_row(self) -> JsonDict | None:
         """Return the selected row's data, or None if it no longer exists."""
         if self.clients is not None:
             return next(
-                (each for each in self.clients if ("", each["client"]) == self.chosen), None
+                (each for each in self.clients if ("", each["client"]) == self.selected), None
             )
         for upstream in self.overview.get("upstreams", ()):
             for each in upstream["backends"]:
-                if (upstream["name"], each["key"]) == self.chosen:
+                if (upstream["name"], each["key"]) == self.selected:
                     return {"upstream": upstream["name"], **each}
         return None
 
-    def _open(self, opened: bool) -> None:
-        if opened and self.chosen is None:
-            self.note = "select a row with the arrow keys first"
+    def _set_details_open(self, opened: bool) -> None:
+        if opened and self.selected is None:
+            self.message = "select a row with the arrow keys first"
             return
-        self.opened = opened
+        self.details_open = opened
 
-    def _steer_client(self, key: str, client: str) -> Act:
-        path = path_of("v1", "clients", client, "block")
+    def _client_action(self, key: str, client: str) -> ApiAction:
+        path = api_path("v1", "clients", client, "block")
         if key == "b":
             return (
                 "PUT",
@@ -214,33 +244,33 @@ class Screen:
             )
         return "DELETE", path, None, f"{client} is unblocked"
 
-    def _type(self, key: str) -> None:
+    def _handle_search_key(self, key: str) -> None:
         if key == "enter":
-            self.finding = False
+            self.searching = False
         elif key == ESCAPE:
-            self.finding, self.find = False, ""
+            self.searching, self.search = False, ""
         elif key == "back":
-            self.find = self.find[:-1]
+            self.search = self.search[:-1]
         elif len(key) == 1 and key.isprintable():
-            self.find += key
+            self.search += key
 
-    def _move(self, step: int) -> None:
+    def _move_selection(self, step: int) -> None:
         """Move the selection by `step` rows, keeping the detail view open if it was."""
-        opened, self.opened = self.opened, False
-        known = [line.row for line in self.lines(80) if line.row]
-        self._open(opened)
+        opened, self.details_open = self.details_open, False
+        known = [line.row for line in self.body_lines(80) if line.row]
+        self._set_details_open(opened)
         if not known:
             return
-        at = known.index(self.chosen) + step if self.chosen in known else 0
-        self.chosen = known[max(0, min(at, len(known) - 1))]
+        index = known.index(self.selected) + step if self.selected in known else 0
+        self.selected = known[max(0, min(index, len(known) - 1))]
 
-    def _act(self, key: str) -> Act | None:
-        row = self._row()
-        if self.chosen is None or row is None:
-            self.note = "select a backend with the arrow keys first"
+    def _backend_action(self, key: str) -> ApiAction | None:
+        row = self._selected_row()
+        if self.selected is None or row is None:
+            self.message = "select a backend with the arrow keys first"
             return None
-        upstream, name = self.chosen
-        path = path_of("v1", "upstreams", upstream, "backends", name)
+        upstream, name = self.selected
+        path = api_path("v1", "upstreams", upstream, "backends", name)
         if key in "+-":
             weight = max(0, min(1000, row["weight"] + (1 if key == "+" else -1)))
             return "PATCH", path, {"weight": weight}, f"{name} has weight {weight}"
@@ -252,41 +282,43 @@ class Screen:
         return "PATCH", path, {"state": state}, f"{name} {done}"
 
 
-class _Layout:
+class _TableLayout:
     """Selects the columns that fit next to the names and the problem text."""
 
     def __init__(self, columns: Sequence[Column], rows: list[tuple[str, str]], width: int) -> None:
         longest = 2 + max([len(name) for name, _ in rows], default=0)
-        why = min(WHY_MAX, max([len(why) for _, why in rows], default=0))
+        reason = min(REASON_WIDTH_MAX, max([len(reason) for _, reason in rows], default=0))
         self._columns = list(columns)
-        for column in sorted(columns, key=lambda each: each.rank, reverse=True):
-            if self._taken() + longest + why < width or not column.rank:
+        for column in sorted(columns, key=lambda each: each.drop_priority, reverse=True):
+            if self._columns_width() + longest + reason < width or not column.drop_priority:
                 break
             self._columns.remove(column)
-        self._name = max(NAME_MIN, min(longest, width - self._taken() - why - 1))
+        self._name_width = max(
+            NAME_WIDTH_MIN, min(longest, width - self._columns_width() - reason - 1)
+        )
 
-    def titles(self, first: str) -> Line:
-        texts = [f"{each.title:{each.form}}" for each in self._columns]
-        return Line(" ".join((first.ljust(self._name), *texts)), "faint")
+    def header_line(self, first: str) -> Line:
+        texts = [f"{each.title:{each.format_spec}}" for each in self._columns]
+        return Line(" ".join((first.ljust(self._name_width), *texts)), "faint")
 
-    def row(self, name: str, plain: Plain, why: str) -> str:
-        texts = [f"{each.show(plain):{each.form}}" for each in self._columns]
-        fitted = f"  {_fitted(name, self._name - 2)}".ljust(self._name)
-        return " ".join((fitted, *texts, f" {why}")).rstrip()
+    def format_row(self, name: str, data: JsonDict, reason: str) -> str:
+        texts = [f"{each.get_value(data):{each.format_spec}}" for each in self._columns]
+        fitted = f"  {_truncate_middle(name, self._name_width - 2)}".ljust(self._name_width)
+        return " ".join((fitted, *texts, f" {reason}")).rstrip()
 
-    def _taken(self) -> int:
-        return sum(1 + int(each.form[1:]) for each in self._columns)
+    def _columns_width(self) -> int:
+        return sum(1 + int(each.format_spec[1:]) for each in self._columns)
 
 
-def _clients(clients: list[Plain], width: int) -> Iterator[Line]:
+def _client_table_lines(clients: list[JsonDict], width: int) -> Iterator[Line]:
     rows = [(each["client"], "blocked" if each["blocked"] else "") for each in clients]
-    table = _Layout(CLIENT_COLUMNS, rows, width)
-    yield table.titles("CLIENT")
+    table = _TableLayout(CLIENT_COLUMNS, rows, width)
+    yield table.header_line("CLIENT")
     for each, (name, blocked) in zip(clients, rows, strict=True):
-        yield Line(table.row(name, each, blocked), "warn" if blocked else "", ("", name))
+        yield Line(table.format_row(name, each, blocked), "warn" if blocked else "", ("", name))
 
 
-def _fitted(name: str, width: int) -> str:
+def _truncate_middle(name: str, width: int) -> str:
     """Shorten a name in the middle, because host names can differ at either end."""
     if len(name) <= width:
         return name
@@ -294,12 +326,12 @@ def _fitted(name: str, width: int) -> str:
     return f"{name[: width - 1 - tail]}~{name[len(name) - tail :]}"
 
 
-def _trouble(backend: Plain) -> str:
+def _format_problem(backend: JsonDict) -> str:
     """Return a backend's problem, or else how it differs from the other backends."""
     return backend["reason"] or "; ".join(backend.get("unlike", {}).values())
 
 
-def _tone(backend: Plain) -> str:
+def _backend_style(backend: JsonDict) -> str:
     if backend["usable"]:
         return "warn" if backend["reason"] else "odd" if backend.get("unlike") else ""
     return "warn" if backend["state"] != "active" else "bad"
@@ -308,10 +340,14 @@ def _tone(backend: Plain) -> str:
 # Detail views
 
 
-def _client(client: Plain, width: int) -> Iterator[Line]:
+def _client_detail_lines(client: JsonDict, width: int) -> Iterator[Line]:
     block = client["blocked"]
-    until = f"until {utc_time(block['until'])} {whose(block['changed']['by'])}" if block else "no"
-    yield from _facts(
+    until = (
+        f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}"
+        if block
+        else "no"
+    )
+    yield from _key_value_lines(
         {
             "client": client["client"],
             "requests": f"{client['requests_per_s']:.1f}/s,"
@@ -323,39 +359,42 @@ def _client(client: Plain, width: int) -> Iterator[Line]:
     )
 
 
-def _backend(row: Plain, more: Plain, width: int) -> Iterator[Line]:
-    check = more.get("last_check")
-    members = more.get("members", {}).items()
-    yield from _facts(
+def _backend_detail_lines(row: JsonDict, details: JsonDict, width: int) -> Iterator[Line]:
+    check = details.get("last_check")
+    members = details.get("members", {}).items()
+    yield from _key_value_lines(
         {
             "upstream": row["upstream"],
             "backend": row["key"],
             "address": row["address"],
-            "state": intent_of(more or row),
+            "state": format_admin_state(details or row),
             "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
-            "last check": f"{check['reason']}, at {utc_time(check['at'])}" if check else "",
+            "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",
             "problem": row["reason"],
             "anomalies": "; ".join(row.get("unlike", {}).values()),
             "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s failing",
             "in flight": str(row["in_flight"]),
-            "latency": f"p50 {milliseconds(row['p50_ms'])}, p99 {milliseconds(row['p99_ms'])}",
-            "totals": ", ".join(f"{row[each]} {each}" for each in EVER),
-            "downtime": span(row["down_s"]),
-            **{f"seen by {name}": said.get("error") or seen_by(said) for name, said in members},
+            "latency": f"p50 {format_ms(row['p50_ms'])}, p99 {format_ms(row['p99_ms'])}",
+            "totals": ", ".join(f"{row[each]} {each}" for each in TOTAL_COUNTERS),
+            "downtime": format_age(row["down_s"]),
+            **{
+                f"seen by {name}": view.get("error") or format_member_view(view)
+                for name, view in members
+            },
         },
         width,
     )
 
 
-def _facts(facts: dict[str, str], width: int) -> Iterator[Line]:
-    names = 2 + max(map(len, facts))
-    for name, text in facts.items():
+def _key_value_lines(fields: dict[str, str], width: int) -> Iterator[Line]:
+    label_width = 2 + max(map(len, fields))
+    for name, text in fields.items():
         if text:
-            yield from _folded(Line(f"{name:<{names}}{text}"), width, " " * names)
+            yield from _wrap_line(Line(f"{name:<{label_width}}{text}"), width, " " * label_width)
 
 
-def _folded(line: Line, width: int, indent: str = "  ") -> Iterator[Line]:
+def _wrap_line(line: Line, width: int, indent: str = "  ") -> Iterator[Line]:
     """Wrap a long line, because the screen does not scroll horizontally."""
-    for text in wrap(line.text, max(width - 1, NAME_MIN), subsequent_indent=indent):
+    for text in wrap(line.text, max(width - 1, NAME_WIDTH_MIN), subsequent_indent=indent):
         yield line._replace(text=text)

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import click
 
-from lb.cli.admin_client import Admin, ProblemError, UnreachableError, find_admin
-from lb.cli.lifecycle import runs_here, wait_for
-from lb.cli.options import admin_options, output_option, said
-from lb.cli.output import answer, say
+from lb.cli.admin_client import AdminClient, ProblemError, UnreachableError, find_admin
+from lb.cli.lifecycle import is_local_instance, poll_until
+from lb.cli.options import admin_options, get_option, output_option
+from lb.cli.output import echo_err, print_result
 from lb.config.find import find_config
 from lb.errors import AccordError, OperatorError, UsageError
 
 # Covers the timeouts for importing the new version and starting its workers.
-ANSWER_SECONDS = 110.0
-READY_SECONDS = 30.0  # Further time for the new or the old controller to respond.
+UPGRADE_TIMEOUT_S = 110.0
+READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to respond.
 
 
 @click.command()
@@ -34,43 +34,45 @@ def upgrade() -> None:
       lb upgrade
     """
     instance = find_admin()
-    before = None
+    previous = None
     try:
-        before = instance.get("/v1/status").plain.get("upgrade")
-        pid = int(instance.ask("POST", "/v1/upgrade", {}, seconds=ANSWER_SECONDS).plain["pid"])
+        previous = instance.get("/v1/status").data.get("upgrade")
+        pid = int(
+            instance.request("POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data["pid"]
+        )
     except UnreachableError:
         pid = 0
-        _signal_supervisor(said("config"))
-    plain = _outcome(instance, pid, before)
-    answer({"pid": plain["pid"], "version": plain["version"], "build": plain["build"]})
-    say(f"upgraded: process {plain['pid']}, version {plain['version']}, build {plain['build']}")
+        _signal_supervisor(get_option("config"))
+    data = _wait_for_upgrade(instance, pid, previous)
+    print_result({"pid": data["pid"], "version": data["version"], "build": data["build"]})
+    echo_err(f"upgraded: process {data['pid']}, version {data['version']}, build {data['build']}")
 
 
-def _outcome(instance: Admin, pid: int, before: object) -> dict[str, object]:
+def _wait_for_upgrade(instance: AdminClient, pid: int, previous: object) -> dict[str, object]:
     """
     Wait for the upgrade to finish, and return the new status. Raise OperatorError if it fails.
 
-    `pid` is the new supervisor's, or 0 if unknown. `before` is the upgrade status from before this
-    attempt, so that an earlier failure is not reported again.
+    `pid` is the new supervisor's, or 0 if unknown. `previous` is the upgrade status from before
+    this attempt, so that an earlier failure is not reported again.
     """
     found: list[dict[str, object]] = []
 
-    def answered() -> bool:
+    def is_finished() -> bool:
         try:
-            plain = instance.get("/v1/status").plain
+            data = instance.get("/v1/status").data
         except (UnreachableError, ProblemError):
             return False
-        failed = plain.get("upgrade")
-        if failed and failed["state"] != "failed":
+        attempt = data.get("upgrade")
+        if attempt and attempt["state"] != "failed":
             return False
-        if failed and failed != before:
-            raise OperatorError(failed["error"], "the old version is still running; check its log")
-        if pid and plain["pid"] != pid:
+        if attempt and attempt != previous:
+            raise OperatorError(attempt["error"], "the old version is still running; check its log")
+        if pid and data["pid"] != pid:
             return False  # The old controller is still responding.
-        found.append(plain)
+        found.append(data)
         return True
 
-    if not wait_for(answered, READY_SECONDS):
+    if not poll_until(is_finished, READY_TIMEOUT_S):
         raise OperatorError(
             "the result of the upgrade is unknown: the admin API does not respond",
             "check the instance's log",
@@ -84,23 +86,23 @@ def _signal_supervisor(config: str | None) -> None:
 
     That can happen because the supervisor refuses a controller from a different build.
     """
-    pid = _supervisor(config)
+    pid = _read_supervisor_pid(config)
     if pid is None:
         raise UnreachableError(
             "the instance does not respond, and its process ID is unknown",
             "send SIGUSR2 to the `lb run` process",
         )
     os.kill(pid, signal.SIGUSR2)
-    say(f"the admin API does not respond: sent SIGUSR2 to process {pid}")
+    echo_err(f"the admin API does not respond: sent SIGUSR2 to process {pid}")
 
 
-def _supervisor(config: str | None) -> int | None:
+def _read_supervisor_pid(config: str | None) -> int | None:
     """Return the supervisor's PID from the lock file in its data_dir, or None."""
     from lb.config.load import load  # noqa: PLC0415  # takes a second, and is rarely needed
 
     try:
-        folder = load(find_config(config, os.environ), dict(os.environ)).config.node.data_dir
-        pid = int((Path(folder) / "lock").read_text().split()[1])
+        data_dir = load(find_config(config, os.environ), dict(os.environ)).config.node.data_dir
+        pid = int((Path(data_dir) / "lock").read_text().split()[1])
     except (AccordError, UsageError, OSError, ValueError, IndexError):
         return None
-    return pid if runs_here(pid) else None
+    return pid if is_local_instance(pid) else None

@@ -15,7 +15,7 @@ import click
 
 from lb.config.load import load
 from lb.errors import AccordError
-from lb.ipc.build_id import BUILD
+from lb.ipc.build_id import BUILD_ID
 
 # Importing these finds a broken installation before any running process is disturbed.
 ENTRY_MODULES: Final = (
@@ -41,4 +41,4 @@ def upgrade_preflight(config: str) -> None:
         workers = load(config, dict(os.environ), at_start=True).config.node.worker_count()
     except AccordError:
         workers = 0
-    print("\n" + json.dumps({"build": BUILD, "workers": workers}))
+    print("\n" + json.dumps({"build": BUILD_ID, "workers": workers}))

@@ -7,26 +7,26 @@ from typing import Any
 import click
 
 from lb.cli.options import output_option
-from lb.cli.output import answer, print_json, put, say, wants_json
+from lb.cli.output import echo, echo_err, print_json, print_result, wants_json
 from lb.cli.root import CommandGroup
 from lb.errors import OperatorError
 from lb.raft.messages import ConfState, Entry, HardState
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.recovery import (
     LOG_DIRECTORY,
-    FoundLog,
+    LogContents,
     NoLogError,
     read_file,
     read_log,
     segment_files,
 )
-from lb.storage.snapshot_file import decode_snapshot, snapshot_position
+from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name
 from lb.storage.wal import (
-    DamagedLog,
+    CorruptLog,
     Frame,
-    Mark,
     Record,
     Segment,
+    SnapshotMark,
     open_segment,
     read_frames,
 )
@@ -61,19 +61,19 @@ def verify(directory: str) -> None:
     Examples:
       lb wal verify /var/lib/lb
     """
-    files, path = RealFileSystem(), _log_directory(directory)
-    problems: list[DamagedLog] = []
-    found: FoundLog | None = None
+    files, path = RealFileSystem(), _resolve_log_directory(directory)
+    problems: list[CorruptLog] = []
+    found: LogContents | None = None
     try:
         found = read_log(files, path)
     except NoLogError as error:
         raise OperatorError(error.message) from None
-    except DamagedLog as error:
+    except CorruptLog as error:
         problems.append(error)
     if found is not None:
-        problems += _bad_snapshots(files, found)
-    verdict, status = _verdict(found, problems), 1 if problems else 0
-    answer(verdict, lambda: _tell_verdict(found, problems), status=status)
+        problems += _find_corrupt_snapshots(files, found)
+    report, status = _verify_report(found, problems), 1 if problems else 0
+    print_result(report, lambda: _print_verify_report(found, problems), status=status)
 
 
 @storage.command()
@@ -93,22 +93,22 @@ def dump(ctx: click.Context, directory: str, data: bool) -> None:
     Examples:
       lb wal dump /var/lib/lb
     """
-    files, path = RealFileSystem(), _log_directory(directory)
-    segments, damage = _read_what_can_be_read(files, path)
+    files, path = RealFileSystem(), _resolve_log_directory(directory)
+    segments, damage = _read_until_corruption(files, path)
     if wants_json():
-        plain: dict[str, Any] = {"segments": [_plain_segment(one, data) for one in segments]}
+        result: dict[str, Any] = {"segments": [_segment_to_dict(one, data) for one in segments]}
         if damage is not None:
-            plain["damage"] = _plain_damage(damage)
-        print_json(plain)
+            result["damage"] = _damage_to_dict(damage)
+        print_json(result)
     else:
         for segment in segments:
             _print_segment(segment, data)
         if damage is not None:
-            say(f"lb: {damage.message}")
+            echo_err(f"lb: {damage.message}")
     ctx.exit(1 if damage else 0)
 
 
-def _log_directory(given: str) -> str:
+def _resolve_log_directory(given: str) -> str:
     inner = f"{given.rstrip('/')}/{LOG_DIRECTORY}"
     files = RealFileSystem()
     if files.exists(inner):
@@ -121,64 +121,64 @@ def _log_directory(given: str) -> str:
 # --- Verify -----------------------------------------------------------------------------------
 
 
-def _bad_snapshots(files: FileSystem, found: FoundLog) -> list[DamagedLog]:
+def _find_corrupt_snapshots(files: FileSystem, found: LogContents) -> list[CorruptLog]:
     """Return the errors in all snapshots, including those that startup would not read."""
     bad = []
     for name in files.list_directory(found.path):
         file = f"{found.path}/{name}"
-        if snapshot_position(name) is not None:
+        if parse_snapshot_name(name) is not None:
             try:
                 decode_snapshot(file, read_file(files, file), found.recovered.identity)
-            except DamagedLog as error:
+            except CorruptLog as error:
                 bad.append(error)
     return bad
 
 
-def _verdict(found: FoundLog | None, problems: list[DamagedLog]) -> dict[str, Any]:
-    plain: dict[str, Any] = {"ok": not problems, "damage": [_plain_damage(p) for p in problems]}
+def _verify_report(found: LogContents | None, problems: list[CorruptLog]) -> dict[str, Any]:
+    result: dict[str, Any] = {"ok": not problems, "damage": [_damage_to_dict(p) for p in problems]}
     if found is not None:
-        known = found.recovered
-        plain |= {
-            "cluster": known.identity.group.hex(),
-            "member": known.identity.member,
-            "term": known.hard.term,
-            "vote": known.hard.vote,
-            "commit": known.hard.commit,
-            "first": known.base_index + 1,
-            "last": known.base_index + len(known.entries),
+        recovered = found.recovered
+        result |= {
+            "cluster": recovered.identity.cluster.hex(),
+            "member": recovered.identity.member,
+            "term": recovered.hard.term,
+            "vote": recovered.hard.vote,
+            "commit": recovered.hard.commit,
+            "first": recovered.base_index + 1,
+            "last": recovered.base_index + len(recovered.entries),
             "snapshot": found.mark.index,
             "segments": len(found.segments),
             "frames": sum(len(segment.frames) for segment in found.segments),
-            "notes": list(known.notes),
+            "notes": list(recovered.notes),
         }
-    return plain
+    return result
 
 
-def _tell_verdict(found: FoundLog | None, problems: list[DamagedLog]) -> None:
-    plain = _verdict(found, problems)
+def _print_verify_report(found: LogContents | None, problems: list[CorruptLog]) -> None:
+    result = _verify_report(found, problems)
     if found is not None:
-        put(f"cluster {plain['cluster']}, member {plain['member']}")
-        put(f"term {plain['term']}, vote {plain['vote']}, commit {plain['commit']}")
-        put(
-            f"entries {plain['first']} to {plain['last']}, snapshot {plain['snapshot']},"
-            f" {plain['segments']} segments, {plain['frames']} frames"
+        echo(f"cluster {result['cluster']}, member {result['member']}")
+        echo(f"term {result['term']}, vote {result['vote']}, commit {result['commit']}")
+        echo(
+            f"entries {result['first']} to {result['last']}, snapshot {result['snapshot']},"
+            f" {result['segments']} segments, {result['frames']} frames"
         )
         for note in found.recovered.notes:
-            say(f"note: {note}")
+            echo_err(f"note: {note}")
     for problem in problems:
-        say(f"lb: damaged: {problem.message}")
+        echo_err(f"lb: damaged: {problem.message}")
     if not problems:
-        put("no damage found")
+        echo("no damage found")
 
 
-def _plain_damage(error: DamagedLog) -> dict[str, Any]:
-    return {"file": error.file, "offset": error.offset, "reason": error.why}
+def _damage_to_dict(error: CorruptLog) -> dict[str, Any]:
+    return {"file": error.file, "offset": error.offset, "reason": error.reason}
 
 
 # --- Dump -------------------------------------------------------------------------------------
 
 
-def _read_what_can_be_read(files: FileSystem, path: str) -> tuple[list[Segment], DamagedLog | None]:
+def _read_until_corruption(files: FileSystem, path: str) -> tuple[list[Segment], CorruptLog | None]:
     names = segment_files(files.list_directory(path))
     if not names:
         raise OperatorError(f"there is no Raft log in {path}")
@@ -189,63 +189,65 @@ def _read_what_can_be_read(files: FileSystem, path: str) -> tuple[list[Segment],
             data = read_file(files, file)
             segments.append(open_segment(file, data, segments[-1] if segments else None))
             read_frames(segments[-1], data, last=name == names[-1])
-        except DamagedLog as error:
+        except CorruptLog as error:
             return segments, error
     return segments, None
 
 
 def _print_segment(segment: Segment, data: bool) -> None:
     header = segment.header
-    put(
-        f"{segment.name} cluster={header.identity.group.hex()} member={header.identity.member}"
+    echo(
+        f"{segment.name} cluster={header.identity.cluster.hex()} member={header.identity.member}"
         f" size={header.size} first={header.first_index}"
     )
     for frame in segment.frames:
-        put(f"  frame {frame.seq} at={frame.offset} crc={frame.crc:08x}")
+        echo(f"  frame {frame.seq} at={frame.offset} crc={frame.crc:08x}")
         for record in frame.records:
-            words = " ".join(f"{key}={value}" for key, value in _plain(record, data).items())
-            put(f"    {words}")
+            fields = " ".join(
+                f"{key}={value}" for key, value in _record_to_dict(record, data).items()
+            )
+            echo(f"    {fields}")
     if segment.torn is not None:
-        put(f"  torn at={segment.torn.offset}: {segment.torn.why}")
+        echo(f"  torn at={segment.torn.offset}: {segment.torn.reason}")
 
 
-def _plain_segment(segment: Segment, data: bool) -> dict[str, Any]:
+def _segment_to_dict(segment: Segment, data: bool) -> dict[str, Any]:
     header = segment.header
     return {
         "file": segment.name,
-        "cluster": header.identity.group.hex(),
+        "cluster": header.identity.cluster.hex(),
         "member": header.identity.member,
         "size": header.size,
         "first": header.first_index,
-        "frames": [_plain_frame(frame, data) for frame in segment.frames],
+        "frames": [_frame_to_dict(frame, data) for frame in segment.frames],
         "torn": None
         if segment.torn is None
-        else {"offset": segment.torn.offset, "reason": segment.torn.why},
+        else {"offset": segment.torn.offset, "reason": segment.torn.reason},
     }
 
 
-def _plain_frame(frame: Frame, data: bool) -> dict[str, Any]:
+def _frame_to_dict(frame: Frame, data: bool) -> dict[str, Any]:
     return {
         "seq": frame.seq,
         "offset": frame.offset,
         "crc": f"{frame.crc:08x}",
-        "records": [_plain(record, data) for record in frame.records],
+        "records": [_record_to_dict(record, data) for record in frame.records],
     }
 
 
-def _plain(record: Record, data: bool) -> dict[str, Any]:
+def _record_to_dict(record: Record, data: bool) -> dict[str, Any]:
     match record:
         case HardState(term=term, vote=vote, commit=commit):
             return {"record": "hard", "term": term, "vote": vote, "commit": commit}
         case Entry(index=index, term=term, kind=kind, data=body):
-            plain = {"record": "entry", "index": index, "term": term, "kind": kind.name.lower()}
-            return plain | (
+            result = {"record": "entry", "index": index, "term": term, "kind": kind.name.lower()}
+            return result | (
                 {"data": body.decode(errors="backslashreplace")} if data else {"bytes": len(body)}
             )
-        case Mark(meta=meta, restart=restart):
-            plain = {"record": "snapshot", "index": meta.index, "term": meta.term}
-            return plain | _plain_conf(meta.conf) | {"restart": restart}
+        case SnapshotMark(meta=meta, restart=restart):
+            result = {"record": "snapshot", "index": meta.index, "term": meta.term}
+            return result | _conf_to_dict(meta.conf) | {"restart": restart}
 
 
-def _plain_conf(conf: ConfState) -> dict[str, Any]:
+def _conf_to_dict(conf: ConfState) -> dict[str, Any]:
     return {"voters": sorted(conf.voters), "learners": sorted(conf.learners)}

@@ -8,8 +8,8 @@ cluster does one of them bootstrap: the one with the newest last good registry, 
 whose name sorts first. This avoids creating a second cluster while a member of the first is
 unreachable. An operator can stop the wait with `lb cluster bootstrap`.
 
-`decide` implements the rule as a pure function. `Formation` sends the queries and stores the
-result. It stops once the instance is a member, and traffic never waits for it.
+`decide_join_or_bootstrap` implements the rule as a pure function. `Bootstrap` sends the queries and
+stores the result. It stops once the instance is a member, and traffic never waits for it.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from lb.cluster.feature_level import common_level
+from lb.cluster.feature_level import common_feature_level
 from lb.cluster.member_identity import (
     MemberIdentity,
     MemberStage,
-    new_group,
-    new_member,
+    new_cluster_id,
+    new_member_id,
 )
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
-from lb.config.schema import Group as GroupConfig
+from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
-from lb.model import ElectionRule
-from lb.registry import LEVEL, By, Changed, Member, Registry, beyond
+from lb.model import ElectionAlgorithm
+from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, bumped_revision
 
 if TYPE_CHECKING:
-    from lb.cluster.member import Group
+    from lb.cluster.member import ClusterMember
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,323 +44,343 @@ class WhoReply:
 
     Attributes:
         name: The instance's name.
-        group: The ID of its cluster, or empty if it is not a member of one.
+        cluster: The ID of its cluster, or empty if it is not a member of one.
         leader: The address to send a join request to, or empty if there is no leader.
-        knows: The cluster ID and revision of its last good registry, even if it is not a member.
+        last_good: The cluster ID and revision of its last good registry, even if it is not a
+            member.
         level: The feature level that it supports.
     """
 
     name: str
-    group: str = ""
+    cluster: str = ""
     leader: str = ""
-    knows: tuple[str, int] = ("", 0)
+    last_good: tuple[str, int] = ("", 0)
     level: int = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Join:
-    """Decision: send a join request for cluster `group` to the address `leader`."""
+class JoinCluster:
+    """Decision: send a join request for cluster `cluster` to the address `leader`."""
 
-    group: str
+    cluster: str
     leader: str
 
 
 @dataclass(frozen=True, slots=True)
-class FoundGroup:
+class CreateCluster:
     """Decision: bootstrap a new cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Decision: retry later. `for_` lists the awaited instances, and `why` adds any detail."""
+    """
+    Decision: retry later. `awaited` lists the awaited instances, and `reason` adds any detail.
+    """
 
-    for_: tuple[str, ...] = ()
-    why: str = ""
+    awaited: tuple[str, ...] = ()
+    reason: str = ""
 
 
-Decision = Join | FoundGroup | Wait
+Decision = JoinCluster | CreateCluster | Wait
 
 
-def decide(
-    own: str,
+def decide_join_or_bootstrap(
+    own_name: str,
     listed: Mapping[str, str],
     others: tuple[str, ...],
-    answers: Mapping[str, WhoReply],
-    known: int = 0,
+    replies: Mapping[str, WhoReply],
+    revision: int = 0,
 ) -> Decision:
     """
     Decide whether to join, bootstrap or wait.
 
     Args:
-        own: This instance's name.
-        listed: The initial members' addresses by name (`cluster.members`), including `own`.
+        own_name: This instance's name.
+        listed: The initial members' addresses by name (`cluster.members`), including `own_name`.
         others: Addresses of a running cluster (`cluster.join`).
-        answers: Responses by address. Instances that did not respond are omitted.
-        known: The revision of this instance's last good registry.
+        replies: Responses by address. Instances that did not respond are omitted.
+        revision: The revision of this instance's last good registry.
     """
-    held = {answer.group for answer in answers.values() if answer.group}
-    if len(held) > 1:
+    cluster_ids = {reply.cluster for reply in replies.values() if reply.cluster}
+    if len(cluster_ids) > 1:
         where = ", ".join(
-            f"{answer.name} ({address}) is in cluster {answer.group}"
-            for address, answer in sorted(answers.items())
-            if answer.group
+            f"{reply.name} ({address}) is in cluster {reply.cluster}"
+            for address, reply in sorted(replies.items())
+            if reply.cluster
         )
         return Wait(
-            why=f"found two separate clusters: {where}; choose one to keep, then stop each member "
+            reason=f"found two separate clusters: {where}; choose one to "
+            "keep, then stop each member "
             "of the other, remove raft/ from its data_dir, and start it again"
         )
-    if held:
-        group = held.pop()
-        leaders = sorted({a.leader for a in answers.values() if a.group == group and a.leader})
+    if cluster_ids:
+        cluster = cluster_ids.pop()
+        leaders = sorted({a.leader for a in replies.values() if a.cluster == cluster and a.leader})
         if leaders:
-            return Join(group, leaders[0])
-        why = (
+            return JoinCluster(cluster, leaders[0])
+        reason = (
             "the cluster currently has no leader; run `lb cluster status` on one of its members "
             "for advice"
         )
-        return Wait(("the cluster leader",), why)
-    return _decide_first(own, listed, others, answers, known)
+        return Wait(("the cluster leader",), reason)
+    return _decide_bootstrap(own_name, listed, others, replies, revision)
 
 
-def _decide_first(
-    own: str,
+def _decide_bootstrap(
+    own_name: str,
     listed: Mapping[str, str],
     others: tuple[str, ...],
-    answers: Mapping[str, WhoReply],
-    known: int,
+    replies: Mapping[str, WhoReply],
+    revision: int,
 ) -> Decision:
     """Decide whether to bootstrap, given that no responding instance belongs to a cluster."""
-    if own not in listed:
+    if own_name not in listed:
         if listed:
             return Wait(
                 tuple(listed),
-                f'"{own}" is not listed in cluster.members, so it can only join an existing '
+                f'"{own_name}" is not listed in cluster.members, so it can only join an existing '
                 "cluster",
             )
         return Wait(others, "none of these instances is in a cluster yet")
     missing = []
     for name, address in sorted(listed.items()):
-        answer = answers.get(address)
-        if name != own and answer is None:
+        reply = replies.get(address)
+        if name != own_name and reply is None:
             missing.append(name)
-        elif name != own and answer is not None and answer.name != name:
-            why = f'expected "{name}" at {address}, but that instance is named "{answer.name}"'
-            return Wait((name,), why)
+        elif name != own_name and reply is not None and reply.name != name:
+            reason = f'expected "{name}" at {address}, but that instance is named "{reply.name}"'
+            return Wait((name,), reason)
     if missing:
         return Wait(tuple(missing))
     # If all logs were lost, the member with the highest revision bootstraps. Ties go to the name
     # that sorts first.
-    remembers = {name: answers[at].knows[1] for name, at in listed.items() if name != own}
-    first = min(listed, key=lambda name: (-(remembers | {own: known})[name], name))
+    revisions = {name: replies[at].last_good[1] for name, at in listed.items() if name != own_name}
+    first = min(listed, key=lambda name: (-(revisions | {own_name: revision})[name], name))
     return (
-        FoundGroup()
-        if first == own
+        CreateCluster()
+        if first == own_name
         else Wait((first,), f'"{first}" is responsible for bootstrapping the cluster')
     )
 
 
 log = logging.getLogger(__name__)
 
-ASK_SECONDS_MAX = 2.0  # Timeout of one `who` call.
-ASK_EVERY = 0.5
-JOIN_SECONDS_MAX = 15.0  # A join may have to commit two membership changes.
-ELECTION: ElectionRule = "paxos"  # Default election algorithm of a new cluster.
+QUERY_TIMEOUT_S = 2.0  # Timeout of one `who` call.
+QUERY_INTERVAL_S = 0.5
+JOIN_TIMEOUT_S = 15.0  # A join may have to commit two membership changes.
+DEFAULT_ELECTION: ElectionAlgorithm = "paxos"  # Default election algorithm of a new cluster.
 
 
-class Formation:
+class Bootstrap:
     """Bootstraps or joins a cluster. Disaster recovery also uses it to bootstrap again."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, cluster: ClusterMember) -> None:
         self.waiting = Wait()
-        self.comes_late = True  # A cluster already exists. Assumed until the first queries finish.
-        self.heard = False  # At least one instance has responded.
-        self._now = False  # An operator asked to bootstrap without the missing members.
-        self._invited = ""  # The leader address received in an invitation.
-        self._unheard: dict[str, str] = {}  # The error of each failed query, by address.
-        self._group = group
+        self.cluster_exists = (
+            True  # A cluster already exists. Assumed until the first queries finish.
+        )
+        self.any_responded = False  # At least one instance has responded.
+        self._forced = False  # An operator asked to bootstrap without the missing members.
+        self._invited_by = ""  # The leader address received in an invitation.
+        self._query_errors: dict[str, str] = {}  # The error of each failed query, by address.
+        self._cluster = cluster
 
-    async def found(self, kept: Registry | None, level: int = 0) -> None:
+    async def bootstrap(self, stored: Registry | None, level: int = 0) -> None:
         """
         Bootstrap a single-member cluster.
 
         Args:
-            kept: The last good registry to start from, or None to start empty.
+            stored: The last good registry to start from, or None to start empty.
             level: For an empty start, the feature level that all expected members support, or 0 if
                 none are expected. A higher level would prevent them from joining.
         """
-        if kept is None:
-            config = self._group.config()
-            rule = (config.election if config else None) or ELECTION
-            await self.begin_anew(Registry(id=new_group(), level=level or LEVEL, election=rule))
+        if stored is None:
+            config = self._cluster.config()
+            rule = (config.election if config else None) or DEFAULT_ELECTION
+            await self.start_new_cluster(
+                Registry(id=new_cluster_id(), level=level or FEATURE_LEVEL, election=rule)
+            )
         else:
             log.warning(
                 "the cluster's Raft log is missing: bootstrapping again from this instance's "
                 "saved copy of the cluster state (last-good.json)"
             )
-            await self.begin_anew(after_disaster(kept, self._group.wall()))
+            await self.start_new_cluster(registry_for_new_cluster(stored, self._cluster.wall()))
 
-    async def found_now(self, seconds: float) -> bool:
+    async def force_bootstrap(self, seconds: float) -> bool:
         """Bootstrap without waiting for missing members. Return False if `seconds` pass first."""
-        self._now = True
+        self._forced = True
         try:
-            return await self._group.until(lambda: self._group.replica is not None, seconds)
+            return await self._cluster.wait_until(
+                lambda: self._cluster.replica is not None, seconds
+            )
         finally:
-            self._now = False  # Do not bootstrap after the operator has seen the command fail.
+            self._forced = False  # Do not bootstrap after the operator has seen the command fail.
 
-    def compare_rule(self) -> None:
+    def warn_if_election_differs(self) -> None:
         """Warn if the configured election algorithm differs from the one the cluster uses."""
-        config, registry = self._group.config(), self._group.registry
-        wanted = config.election if config else None
-        if wanted not in (None, registry.election) and registry.members:
+        config, registry = self._cluster.config(), self._cluster.registry
+        configured = config.election if config else None
+        if configured not in (None, registry.election) and registry.members:
             log.warning(
                 'cluster.election is "%s" in the config file, but the cluster uses "%s": the '
                 "algorithm changes once the config files of all members agree",
-                wanted,
+                configured,
                 registry.election,
             )
 
-    def invite(self, leader: str) -> None:
+    def accept_invitation(self, leader: str) -> None:
         """Add a leader's address to those that are queried."""
-        self._invited = leader
+        self._invited_by = leader
 
-    async def begin_anew(self, before: Registry) -> None:
+    async def start_new_cluster(self, before: Registry) -> None:
         """Start a new cluster from the registry `before`, with this instance as its only member."""
-        group, member = self._group, new_member()
-        stamp = Changed(By(member=group.name, source="group"), before.revision, group.wall())
-        own = Member(member, group.name, group.address, voter=True, changed=stamp)
-        registry = replace(before, members={member: own}, removed=())
-        await group.begin(await asyncio.to_thread(group.files.found, before.id, registry, member))
-        if group.config() is not None:
+        cluster, member = self._cluster, new_member_id()
+        stamp = ChangeStamp(
+            Actor(member=cluster.name, source="group"), before.revision, cluster.wall()
+        )
+        own_name = Member(member, cluster.name, cluster.address, voter=True, changed=stamp)
+        registry = replace(before, members={member: own_name}, removed=())
+        await cluster.start_replica(
+            await asyncio.to_thread(cluster.files.create_bootstrap_log, before.id, registry, member)
+        )
+        if cluster.config() is not None:
             log.info("bootstrapped cluster %s", before.id)
 
     async def run(self) -> None:
         """Query the other instances repeatedly until this one can bootstrap or join."""
-        group = self._group
-        while group.formation is self and group.replica is None and group.trouble is None:
+        cluster = self._cluster
+        while cluster.bootstrap is self and cluster.replica is None and cluster.halted is None:
             try:
-                await self._look_around()
+                await self._attempt_join_or_bootstrap()
             except AccordError as error:
-                self._wait(Wait(why=f"{error.message}; {error.hint}"))
-            if self._group.replica is None:
-                await asyncio.sleep(ASK_EVERY)
+                self._set_waiting(Wait(reason=f"{error.message}; {error.hint}"))
+            if self._cluster.replica is None:
+                await asyncio.sleep(QUERY_INTERVAL_S)
         self.waiting = Wait()
 
-    async def _look_around(self) -> None:
-        group, config = self._group, self._group.config()
+    async def _attempt_join_or_bootstrap(self) -> None:
+        cluster, config = self._cluster, self._cluster.config()
         assert config is not None, "internal error: joining a cluster without [cluster]"
-        answers = await self._ask_who(config)
-        self.heard = self.heard or bool(answers)
-        self.comes_late = any(answer.group for answer in answers.values())
-        self._require_wanted()
-        known = group.registry.revision
-        decision = decide(group.name, config.members, tuple(config.join), answers, known)
-        if self._now and not any(answer.group for answer in answers.values()):
-            decision = FoundGroup()  # Never done if a cluster exists, even a leaderless one.
+        replies = await self._query_all_instances(config)
+        self.any_responded = self.any_responded or bool(replies)
+        self.cluster_exists = any(reply.cluster for reply in replies.values())
+        self._require_not_superseded()
+        revision = cluster.registry.revision
+        decision = decide_join_or_bootstrap(
+            cluster.name, config.members, tuple(config.join), replies, revision
+        )
+        if self._forced and not any(reply.cluster for reply in replies.values()):
+            decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
         match decision:
-            case FoundGroup():
-                level = common_level(answer.level for answer in answers.values())
-                await self.found(group.routed.kept, level)
-            case Join():
+            case CreateCluster():
+                level = common_feature_level(reply.level for reply in replies.values())
+                await self.bootstrap(cluster.active.stored, level)
+            case JoinCluster():
                 await self._join(decision)
             case Wait():
-                self._wait(self._explained(decision, config))
+                self._set_waiting(self._add_query_errors(decision, config))
 
-    def _explained(self, decision: Wait, config: GroupConfig) -> Wait:
+    def _add_query_errors(self, decision: Wait, config: GroupConfig) -> Wait:
         """Add the connection errors to a `Wait`: an instance may be running but unreachable."""
-        why = "; ".join(sorted(set(self._unheard.values())))
-        if not why or not decision.for_:
+        reason = "; ".join(sorted(set(self._query_errors.values())))
+        if not reason or not decision.awaited:
             return decision
-        if decision.why:
-            why = f"{decision.why} ({why})"
-        elif set(decision.for_) <= set(config.members):
-            why += (
+        if decision.reason:
+            reason = f"{decision.reason} ({reason})"
+        elif set(decision.awaited) <= set(config.members):
+            reason += (
                 "; start them or fix the connection to them; if one will never start, run `lb "
                 "cluster bootstrap` to continue without it (first start only)"
             )
-        return replace(decision, why=why)
+        return replace(decision, reason=reason)
 
-    def _require_wanted(self) -> None:
+    def _require_not_superseded(self) -> None:
         """Raise OperatorError if a reload has replaced this formation with a new one."""
-        if self._group.formation is not self:
+        if self._cluster.bootstrap is not self:
             raise OperatorError(
                 "a reload changed the cluster settings while this instance was joining"
             )
 
-    def _wait(self, decision: Wait) -> None:
+    def _set_waiting(self, decision: Wait) -> None:
         if decision != self.waiting:
-            why = f": {decision.why}" if decision.why else ""
+            reason = f": {decision.reason}" if decision.reason else ""
             log.info(
                 "forming a cluster: waiting for %s%s",
-                ", ".join(decision.for_) or "an operator",
-                why,
+                ", ".join(decision.awaited) or "an operator",
+                reason,
             )
         self.waiting = decision
 
-    async def _ask_who(self, config: GroupConfig) -> dict[str, WhoReply]:
+    async def _query_all_instances(self, config: GroupConfig) -> dict[str, WhoReply]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
         addresses = {
-            address for name, address in config.members.items() if name != self._group.name
+            address for name, address in config.members.items() if name != self._cluster.name
         }
-        addresses |= set(config.join) | ({self._invited} if self._invited else set())
-        answers: dict[str, WhoReply] = {}
-        self._unheard.clear()
+        addresses |= set(config.join) | ({self._invited_by} if self._invited_by else set())
+        replies: dict[str, WhoReply] = {}
+        self._query_errors.clear()
 
-        async def take(address: str) -> None:
-            answer = await self.ask(address)
-            if answer is not None:
-                answers[address] = answer
+        async def query(address: str) -> None:
+            reply = await self.query_instance(address)
+            if reply is not None:
+                replies[address] = reply
 
-        await asyncio.gather(*(take(address) for address in sorted(addresses)))
-        return answers
+        await asyncio.gather(*(query(address) for address in sorted(addresses)))
+        return replies
 
-    async def _join(self, decision: Join) -> None:
+    async def _join(self, decision: JoinCluster) -> None:
         """Send a join request with a new member ID to the leader, and start the replica."""
-        group = self._group
-        applicant = await asyncio.to_thread(self._applicant)
-        params = {"name": group.name, "address": group.address, "member": applicant.member}
+        cluster = self._cluster
+        applicant = await asyncio.to_thread(self._joining_identity)
+        params = {"name": cluster.name, "address": cluster.address, "member": applicant.member}
         try:
-            assert group.peers is not None
-            said = await group.peers.call(decision.leader, "join", params, JOIN_SECONDS_MAX)
+            assert cluster.peers is not None
+            reply = await cluster.peers.call(decision.leader, "join", params, JOIN_TIMEOUT_S)
         except PeerRefused as error:
             if error.code == "removed":  # The ID is from an earlier attempt and was since removed.
-                await asyncio.to_thread(self._applicant, anew=True)
-            self._wait(Wait((decision.leader,), f"{error.message}; {error.hint}"))
+                await asyncio.to_thread(self._joining_identity, fresh=True)
+            self._set_waiting(Wait((decision.leader,), f"{error.message}; {error.hint}"))
             return
         except (PeerUnreachable, PeerTimeout) as error:
-            self._wait(Wait((decision.leader,), error.message))
+            self._set_waiting(Wait((decision.leader,), error.message))
             return
-        self._require_wanted()
-        identity = replace(applicant, group=said["group"])
-        await group.begin(await asyncio.to_thread(group.files.join, identity))
-        others = [each for each in said["members"] if each[0] != identity.member]
-        group.peers.meet({id_: (name, address) for id_, name, address in others})
-        log.info("joined cluster %s", identity.group)
+        self._require_not_superseded()
+        identity = replace(applicant, cluster=reply["group"])
+        await cluster.start_replica(
+            await asyncio.to_thread(cluster.files.create_empty_log, identity)
+        )
+        others = [each for each in reply["members"] if each[0] != identity.member]
+        cluster.peers.set_members({id_: (name, address) for id_, name, address in others})
+        log.info("joined cluster %s", identity.cluster)
 
-    def _applicant(self, *, anew: bool = False) -> MemberIdentity:
-        """Return the stored identity for join requests. Create one if needed, or if `anew`."""
-        identity = None if anew else self._group.files.read()
-        if identity is None or identity.standing is not MemberStage.JOINING:
-            identity = MemberIdentity("", new_member(), MemberStage.JOINING)
-            self._group.files.write(identity)
+    def _joining_identity(self, *, fresh: bool = False) -> MemberIdentity:
+        """Return the stored identity for join requests. Create one if needed, or if `fresh`."""
+        identity = None if fresh else self._cluster.files.read()
+        if identity is None or identity.stage is not MemberStage.JOINING:
+            identity = MemberIdentity("", new_member_id(), MemberStage.JOINING)
+            self._cluster.files.write(identity)
         return identity
 
-    async def ask(self, address: str) -> WhoReply | None:
+    async def query_instance(self, address: str) -> WhoReply | None:
         """Send `who` to an address. Return None if the call fails."""
-        assert self._group.peers is not None
+        assert self._cluster.peers is not None
         try:
-            said = await self._group.peers.call(address, "who", {}, ASK_SECONDS_MAX)
+            reply = await self._cluster.peers.call(address, "who", {}, QUERY_TIMEOUT_S)
         except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
-            self._unheard[address] = error.message
+            self._query_errors[address] = error.message
             return None
-        knows: list[Any] = said.get("knows") or ["", 0]
-        level = said.get("level", 1)
-        return WhoReply(said["name"], said["group"], said["leader"], (knows[0], knows[1]), level)
+        last_good: list[Any] = reply.get("knows") or ["", 0]
+        level = reply.get("level", 1)
+        return WhoReply(
+            reply["name"], reply["group"], reply["leader"], (last_good[0], last_good[1]), level
+        )
 
-    async def refusal(self, address: str) -> str:
+    async def query_rejection_reason(self, address: str) -> str:
         """Return why the instance at `address` does not admit this one, or an empty string."""
-        assert self._group.peers is not None
+        assert self._cluster.peers is not None
         try:
-            await self._group.peers.call(address, "who", {}, ASK_SECONDS_MAX)
+            await self._cluster.peers.call(address, "who", {}, QUERY_TIMEOUT_S)
         except PeerRefused as error:
             return error.message if error.code == "not-admitted" else ""
         except (PeerUnreachable, PeerTimeout):
@@ -368,19 +388,19 @@ class Formation:
         return ""
 
 
-def after_disaster(registry: Registry, at: float) -> Registry:
+def registry_for_new_cluster(registry: Registry, at: float) -> Registry:
     """Give a registry a new cluster ID, and bump its revision so that none is reused."""
-    return replace(registry, id=new_group(), revision=beyond(registry, at), moved="")
+    return replace(registry, id=new_cluster_id(), revision=bumped_revision(registry, at), moved="")
 
 
-def next_address(agreed: str, told: str, last: str, *, reached: bool) -> str:
+def choose_peer_address(registered: str, configured: str, last: str, *, reached: bool) -> str:
     """
     Choose the address at which to connect to a member.
 
-    Until the member is `reached`, attempts alternate between its address in the registry (`agreed`)
-    and in the config file (`told`); `last` is the previous choice. Otherwise, members that all
-    moved could never form the quorum needed to commit their new addresses.
+    Until the member is `reached`, attempts alternate between its address in the registry
+    (`registered`) and in the config file (`configured`); `last` is the previous choice. Otherwise,
+    members that all moved could never form the quorum needed to commit their new addresses.
     """
-    if reached and last in (agreed, told):
+    if reached and last in (registered, configured):
         return last
-    return told if last == agreed else agreed
+    return configured if last == registered else registered

@@ -16,41 +16,44 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lb.cluster.state_machine import Applied
-from lb.raft.quorum import size
+from lb.cluster.state_machine import AppliedEntry
+from lb.raft.quorum import quorum_size
 from lb.registry import Registry, state_hash
 
-HASH_EVERY = 1_000  # Under load, only log indexes that are multiples of this are hashed.
+HASH_INDEX_INTERVAL = 1_000  # Under load, only log indexes that are multiples of this are hashed.
 # Under load, at most one hash is taken per interval of this length. The interval is measured by the
 # timestamps in the entries, so that all members hash the same indexes.
-HASH_SECONDS = 60.0
-HASH_COSTS = 20.0  # When idle, pause between hashes for this multiple of the last hash's duration.
+HASH_INTERVAL_S = 60.0
+HASH_COST_FACTOR = (
+    20.0  # When idle, pause between hashes for this multiple of the last hash's duration.
+)
 HASHES_MAX = 8  # Only the most recent hashes are retained.
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class HashComparison:
     """
     The result of comparing registry hashes. A revision of 0 means that no difference was found.
 
     Attributes:
         outvoted: The first revision at which a majority of voters agree on a different hash.
-        open: The first revision at which hashes differ and none has a majority.
+        undecided: The first revision at which hashes differ and none has a majority.
         others: The names of the members whose hash differs from this member's.
     """
 
     outvoted: int = 0
-    open: int = 0
+    undecided: int = 0
     others: tuple[str, ...] = ()
 
-    def dispute(self, own: str) -> str:
+    def describe_mismatch(self, own_name: str) -> str:
         """Describe a difference that an operator must resolve, or return an empty string."""
-        if not self.open:
+        if not self.undecided:
             return ""
         return (
-            f"cluster state mismatch: the registries of {own} and "
+            f"cluster state mismatch: the registries of {own_name} and "
             f"{', '.join(self.others)} differ at revision "
-            f"{self.open}, and neither version has a majority of voters: compare the output of "
+            f"{self.undecided}, and neither version has a majority of "
+            "voters: compare the output of "
             "`lb cluster backup` on each member; then stop the incorrect member, remove raft/ "
             "from its data_dir, and start it again"
         )
@@ -68,59 +71,65 @@ class DivergenceCheck:
     def __init__(self, log: str = "") -> None:
         self.log = log
         self._hashes: dict[int, tuple[str, int]] = {}  # Log index -> (hash, revision).
-        self._slot = -1.0  # The `HASH_SECONDS` interval of the last hash taken by `note`.
-        self._seen = 0  # The applied index at the previous call to `look`.
-        self._look_at = 0.0  # Event loop time before which `look` takes no hash.
+        self._slot = -1.0  # The `HASH_INTERVAL_S` interval of the last hash taken by `hash_if_due`.
+        self._last_index = 0  # The applied index at the previous call to `hash_if_idle`.
+        self._next_hash_at = 0.0  # Event loop time before which `hash_if_idle` takes no hash.
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def note(self, applied: Applied) -> None:
+    def hash_if_due(self, applied: AppliedEntry) -> None:
         """Hash the registry in a thread if the entry just applied is due for a periodic hash."""
-        slot = applied.written[1] // HASH_SECONDS
-        if applied.index % HASH_EVERY == 0 and slot != self._slot:
+        slot = applied.author_and_time[1] // HASH_INTERVAL_S
+        if applied.index % HASH_INDEX_INTERVAL == 0 and slot != self._slot:
             self._slot = slot
             task = asyncio.get_running_loop().create_task(
-                self._hash(applied.index, applied.registry)
+                self._record_hash(applied.index, applied.registry)
             )
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def look(self, index: int, registry: Registry) -> None:
+    async def hash_if_idle(self, index: int, registry: Registry) -> None:
         """Hash the registry if the applied `index` has not changed since the previous call."""
         loop = asyncio.get_running_loop()
-        before, self._seen = self._seen, index
-        began = loop.time()
-        if index == before and index not in self._hashes and began >= self._look_at:
-            await self._hash(index, registry)
-            self._look_at = loop.time() + HASH_COSTS * (loop.time() - began)
+        before, self._last_index = self._last_index, index
+        started = loop.time()
+        if index == before and index not in self._hashes and started >= self._next_hash_at:
+            await self._record_hash(index, registry)
+            self._next_hash_at = loop.time() + HASH_COST_FACTOR * (loop.time() - started)
 
-    async def _hash(self, index: int, registry: Registry) -> None:
+    async def _record_hash(self, index: int, registry: Registry) -> None:
         self._hashes[index] = await asyncio.to_thread(state_hash, registry), registry.revision
         while len(self._hashes) > HASHES_MAX:
             del self._hashes[min(self._hashes)]
 
-    def compare(
-        self, own: str, said: Mapping[str, Sequence[Any]], voters: Collection[str]
-    ) -> Comparison:
+    def compare_hashes(
+        self, own_name: str, reported: Mapping[str, Sequence[Any]], voters: Collection[str]
+    ) -> HashComparison:
         """
         Compare this member's hashes with those reported by the other members.
 
         Args:
-            own: This member's name.
-            said: Each other member's [index, hash] pairs, by member name.
+            own_name: This member's name.
+            reported: Each other member's [index, hash] pairs, by member name.
             voters: The names of all voters.
         """
-        undecided = Comparison()
-        for at, (ours, revision) in sorted(self._hashes.items()):
-            named = {name: dict(hashes).get(at) for name, hashes in said.items()} | {own: ours}
-            votes = Counter(named[name] for name in voters if named.get(name))
-            agreed = next((each for each, count in votes.items() if count >= size(voters)), None)
-            others = tuple(sorted(name for name, each in named.items() if each not in (None, ours)))
-            if agreed is None and others and not undecided.open:
-                undecided = Comparison(open=revision, others=others)
-            elif agreed not in (None, ours):
-                return Comparison(outvoted=revision, others=others)
+        undecided = HashComparison()
+        for at, (own_hash, revision) in sorted(self._hashes.items()):
+            by_member = {name: dict(hashes).get(at) for name, hashes in reported.items()} | {
+                own_name: own_hash
+            }
+            votes = Counter(by_member[name] for name in voters if by_member.get(name))
+            agreed = next(
+                (each for each, count in votes.items() if count >= quorum_size(voters)), None
+            )
+            others = tuple(
+                sorted(name for name, each in by_member.items() if each not in (None, own_hash))
+            )
+            if agreed is None and others and not undecided.undecided:
+                undecided = HashComparison(undecided=revision, others=others)
+            elif agreed not in (None, own_hash):
+                return HashComparison(outvoted=revision, others=others)
         return undecided
 
-    def to_plain(self) -> list[list[Any]]:
+    def export_hashes(self) -> list[list[Any]]:
         """Return the [index, hash] pairs that are sent to other members."""
         return [[at, name] for at, (name, _) in sorted(self._hashes.items())]

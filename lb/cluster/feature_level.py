@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from lb.registry import LEVEL
+from lb.registry import FEATURE_LEVEL
 
-STEP_BACK_SECONDS = 3600.0  # Length of the rollback window once all members are upgraded.
+ROLLBACK_WINDOW_S = 3600.0  # Length of the rollback window once all members are upgraded.
 
 
-def common_level(levels: Iterable[int]) -> int:
+def common_feature_level(levels: Iterable[int]) -> int:
     """Return the highest feature level that this version and all of `levels` support."""
-    return min([LEVEL, *levels])
+    return min([FEATURE_LEVEL, *levels])

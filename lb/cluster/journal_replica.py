@@ -21,36 +21,36 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import TypeAlias
 
-from lb.cluster.journal_snapshots import JournalSnapshots
-from lb.cluster.last_known_good import Place
-from lb.cluster.proposals import NoQuorum, NotStored, require_fits, unknown_outcome
-from lb.cluster.raft_replica import ANSWER_SECONDS_MAX, WAITING_MAX, Outside, Replica
+from lb.cluster.journal_snapshots import JournalSnapshotter
+from lb.cluster.last_known_good import LogPosition
+from lb.cluster.proposals import NoQuorum, NotStored, check_entry_size, unknown_outcome_error
+from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, RaftReplica, ReplicaCallbacks
 from lb.cluster.replay import (
-    BATCH_BYTES,
+    BATCH_HEADER_BYTES,
     Batch,
-    Item,
+    BatchItem,
     ItemKind,
-    Replay,
+    JournalState,
     decode_batch,
     decode_entry,
-    lead,
+    leader_claim_item,
 )
-from lb.cluster.state_machine import Applied, BadStateError, CannotApplyError
+from lb.cluster.state_machine import AppliedEntry, BadStateError, CannotApplyError
 from lb.cluster.status import NO_SYNCS
 from lb.cluster.stores.journal import (
-    EntriesGone,
+    EntriesCompacted,
     Journal,
     JournalEntry,
-    StoreAway,
     StoreError,
     StoreFull,
+    StoreUnavailable,
 )
-from lb.cluster.write_queue import Waiting, WriteQueue
+from lb.cluster.write_queue import QueuedItem, WriteQueue
 from lb.errors import OperatorError
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     EntryKind,
     Message,
@@ -68,106 +68,112 @@ from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY = 0.5  # Seconds between checks of which members are reachable.
-STORE_EVERY = 2.0  # Seconds between checks of a healthy store for entries that were not delivered.
-AGAIN_SECONDS = 0.2  # Delay before a failed store request is retried.
-SILENT_SECONDS = 1.0  # After this long without contact, the leader is probed through the store.
-ASKED_SECONDS = 1.5  # A leader that does not respond to the probe within this time is replaced.
-FEW_ITEMS = 4  # Larger batches are forwarded to the leader, to share an entry with its own.
-HANDED_SECONDS_MAX = 1.0  # How long to wait for the leader to append a forwarded batch.
-ALONE_SECONDS = 10.0  # How long to append directly after the leader has failed to do so.
-CUT_OFF_SECONDS = 5.0  # A leader that cannot use the store for this long transfers leadership.
+CHECK_INTERVAL_S = 0.5  # Seconds between checks of which members are reachable.
+STORE_CHECK_INTERVAL_S = (
+    2.0  # Seconds between checks of a healthy store for entries that were not delivered.
+)
+RETRY_DELAY_S = 0.2  # Delay before a failed store request is retried.
+PROBE_AFTER_S = 1.0  # After this long without contact, the leader is probed through the store.
+PROBE_TIMEOUT_S = 1.5  # A leader that does not respond to the probe within this time is replaced.
+DIRECT_ITEMS_MAX = 4  # Larger batches are forwarded to the leader, to share an entry with its own.
+FORWARD_TIMEOUT_S = 1.0  # How long to wait for the leader to append a forwarded batch.
+DIRECT_APPEND_S = 10.0  # How long to append directly after the leader has failed to do so.
+STEP_DOWN_AFTER_S = 5.0  # A leader that cannot use the store for this long transfers leadership.
 # How long a response to a probe remains valid. Members may be partitioned from each other while all
 # of them can still reach the store.
-TRUST_SECONDS = 5.0
-WRITERS = 1 << 53
+PROBE_VALID_S = 5.0
+WRITER_ID_MAX = 1 << 53
 
 
 class JournalReplica:
     """
-    The counterpart of `Replica` for an external store.
+    The counterpart of `RaftReplica` for an external store.
 
     `replay` is the state in the store's snapshot. The replica reads the later entries itself.
     """
 
-    own_log = False
-    votes_alone = False
-    disk_trouble = ""
-    went_back = dispute = ""  # See `Replica`; always empty here.
+    has_embedded_log = False
+    is_sole_voter = False
+    disk_problem = ""
+    rollback_evidence = log_conflict = ""  # See `RaftReplica`; always empty here.
 
     def __init__(
         self,
         journal: Journal,
-        replay: Replay,
+        replay: JournalState,
         member: int,
-        outside: Outside,
-        strayed: Callable[[str], None],
+        callbacks: ReplicaCallbacks,
+        on_diverged: Callable[[str], None],
     ) -> None:
         self.id = member
         self.running = False
         self.sync_times = NO_SYNCS
-        self.heard_at: dict[int, float] = {}
-        self.led_since = 0.0
-        self.complaint = ""
+        self.last_contact: dict[int, float] = {}
+        self.role_changed_at = 0.0
+        self.store_error = ""
         self.current_at = -math.inf
         self._journal = journal
         self._replay = replay
-        self._outside = outside
-        self._strayed = strayed
+        self._callbacks = callbacks
+        self._on_diverged = on_diverged
         self._loop = asyncio.get_running_loop()
-        self._writer = secrets.randbelow(WRITERS - 1) + 1
-        self._queue = WriteQueue(journal.entry_bytes_max - BATCH_BYTES)
-        self._sent: dict[int, list[Waiting]] = {}  # Batches sent but not yet read back, by number.
-        self._number = 0  # The number of the last batch.
+        self._writer = secrets.randbelow(WRITER_ID_MAX - 1) + 1
+        self._queue = WriteQueue(journal.entry_bytes_max - BATCH_HEADER_BYTES)
+        self._sent: dict[
+            int, list[QueuedItem]
+        ] = {}  # Batches sent but not yet read back, by number.
+        self._batch_number = 0  # The number of the last batch.
         self._calls = 0  # The number of proposals awaiting a result.
-        self._alone_until = 0.0  # No batch is forwarded to the leader before this loop time.
-        self._moved: asyncio.Future[None] = self._loop.create_future()  # Resolved by `_stir`.
-        self._looking: asyncio.Task[int] | None = None
+        self._direct_until = 0.0  # No batch is forwarded to the leader before this loop time.
+        self._progress: asyncio.Future[None] = (
+            self._loop.create_future()
+        )  # Resolved by `_wake_waiters`.
+        self._position_task: asyncio.Task[int] | None = None
         self._behind_at = 0  # Our position at the last check, if the store was ahead of it.
         self._is_full = False
-        self._reading: asyncio.Timeout | None = None
-        self._known_to = 0  # The store's last position at `open`; entries up to it are replayed.
-        self._led_from = 0  # The position at which the current term began.
-        self._asked_at = math.inf
-        self._trusted_to = 0.0
-        self._snapshots = JournalSnapshots(journal, self._complain)
+        self._read_timeout: asyncio.Timeout | None = None
+        self._replay_end = 0  # The store's last position at `open`; entries up to it are replayed.
+        self._term_start = 0  # The position at which the current term began.
+        self._probed_at = math.inf
+        self._probe_valid_until = 0.0
+        self._snapshots = JournalSnapshotter(journal, self._report_store_error)
         self._tasks = RestartingTasks()
 
     # --- Startup and shutdown -----------------------------------------------------------------
 
     async def open(self) -> None:
         """Read the store's last position, or raise StoreError. Call `start` afterwards."""
-        self._known_to = await self._journal.newest()
+        self._replay_end = await self._journal.last_position()
 
     def start(self) -> None:
         self.running = True
-        self.led_since = self._loop.time()
-        self._tasks.begin(self._follow)
-        self._tasks.begin(self._send)
-        self._tasks.begin(self._look_after)
-        self._look()
+        self.role_changed_at = self._loop.time()
+        self._tasks.start(self._read_loop)
+        self._tasks.start(self._write_loop)
+        self._tasks.start(self._monitor_loop)
+        self._report_role_change()
 
     async def close(self) -> None:
         self._stop()
         await self._tasks.close()
         await self._snapshots.close()
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
+        if self._position_task is not None:
+            self._position_task.cancel()
+            await asyncio.gather(self._position_task, return_exceptions=True)
         await self._journal.close()
 
     def _stop(self) -> None:
         self.running = False
-        for waiting in self._queue.clear():
-            self._fail(waiting)
-        self._forget_sent()
-        self._stir()
+        for queued in self._queue.clear():
+            self._fail_proposal(queued)
+        self._fail_in_flight()
+        self._wake_waiters()
 
-    def halt(self, why: str, hint: str) -> None:
+    def halt(self, reason: str, hint: str) -> None:
         if self.running:
             self._stop()
-            log.critical("this cluster member has stopped: %s; %s", why, hint)
-            self._outside.halted(why, hint)
+            log.critical("this cluster member has stopped: %s; %s", reason, hint)
+            self._callbacks.on_halted(reason, hint)
 
     # --- State --------------------------------------------------------------------------------
 
@@ -176,31 +182,33 @@ class JournalReplica:
         return self._replay.registry
 
     @property
-    def reached(self) -> Place:
-        return ("store", *self._replay.last)
+    def applied_position(self) -> LogPosition:
+        return ("store", *self._replay.last_batch)
 
-    def has_read(self, place: Place) -> bool:
-        """Return whether the store's history includes `place`, which was read from it earlier."""
-        kind, writer, number = place
-        return kind != "store" or self._replay.has(writer, number)
+    def has_applied(self, position: LogPosition) -> bool:
+        """
+        Return whether the store's history includes `position`, which was read from it earlier.
+        """
+        kind, writer, number = position
+        return kind != "store" or self._replay.has_batch(writer, number)
 
     @property
     def term(self) -> int:
         return self._replay.term
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         replay = self._replay
         # A term that began before `open` belongs to an earlier run of this member.
-        return self.running and replay.leader == self.id and self._led_from > self._known_to
+        return self.running and replay.leader == self.id and self._term_start > self._replay_end
 
     @property
-    def up_to_date(self) -> bool:
-        return self.leads  # The entry that began this term follows all earlier entries.
+    def is_ready_leader(self) -> bool:
+        return self.is_leader  # The entry that began this term follows all earlier entries.
 
     @property
-    def decides(self) -> bool:
-        return self.running and not self.complaint
+    def has_quorum(self) -> bool:
+        return self.running and not self.store_error
 
     def status(self) -> Status:
         """Return a Raft-style status. Any member may lead, so all are reported as voters."""
@@ -209,7 +217,7 @@ class JournalReplica:
         peer = PeerStatus(ProgressState.REPLICATE, 0, 0, 0, True, False)
         return Status(
             id=self.id,
-            role=Role.LEADER if self.leads else Role.FOLLOWER,
+            role=Role.LEADER if self.is_leader else Role.FOLLOWER,
             term=replay.term,
             leader=replay.leader,
             commit=replay.index,
@@ -217,186 +225,202 @@ class JournalReplica:
             last=replay.index,
             stable=replay.index,
             conf=ConfState(members),
-            transferee=NOBODY,
-            peers=dict.fromkeys(members, peer) if self.leads else {},
-            passed_over={},
+            transferee=NO_MEMBER,
+            peers=dict.fromkeys(members, peer) if self.is_leader else {},
+            dropped_messages={},
         )
 
     # --- Requests -----------------------------------------------------------------------------
 
-    def hear(self, frm: int, data: bytes) -> None:
-        """Handle a forwarded batch (see `_hand_over`) or a TimeoutNow from the leader."""
+    def on_message(self, frm: int, data: bytes) -> None:
+        """Handle a forwarded batch (see `_forward_batch`) or a TimeoutNow from the leader."""
         with suppress(BadMessageError, CannotApplyError, ValueError):
             message = decode(data)
             if message.type is MessageType.TIMEOUT_NOW:
-                if frm == self._replay.leader and not self.complaint:
-                    self._say(lead(self.id, self.term))
+                if frm == self._replay.leader and not self.store_error:
+                    self._enqueue(leader_claim_item(self.id, self.term))
                 return
             [entry] = message.entries
-            item = Item(ItemKind.BATCH, entry.data)
-            if self.leads and item.size <= self._queue.room and len(self._queue) < WAITING_MAX:
+            item = BatchItem(ItemKind.BATCH, entry.data)
+            if (
+                self.is_leader
+                and item.size <= self._queue.batch_bytes_max
+                and len(self._queue) < PENDING_MAX
+            ):
                 decode_batch(item.data)  # An undecodable batch must not reach the store.
-                self._say(item)
+                self._enqueue(item)
 
-    def miss(self, member: int) -> None:
+    def on_peer_exited(self, member: int) -> None:
         """
         Handle a member that stopped listening. If it was the leader, try to replace it.
 
         The first member to append its claim wins. A leader that was not reachable just before may
-        be alive behind a firewall, and is left to `_see_to_leader`.
+        be alive behind a firewall, and is left to `_check_leader`.
         """
-        was_heard = self._loop.time() <= self.heard_at.get(member, -math.inf) + SILENT_SECONDS
-        if member == self._replay.leader and was_heard and self.running:
-            self._go_alone()
-            self._say(lead(self.id, self.term))
+        was_reachable = (
+            self._loop.time() <= self.last_contact.get(member, -math.inf) + PROBE_AFTER_S
+        )
+        if member == self._replay.leader and was_reachable and self.running:
+            self._pause_forwarding()
+            self._enqueue(leader_claim_item(self.id, self.term))
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
-        applied = await self._append(Item(ItemKind.COMMAND, encode_command(command), term))
+        applied = await self._append(BatchItem(ItemKind.COMMAND, encode_command(command), term))
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
-    async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
-        data = ConfChange(what, member, context).encode()
-        return await self._append(Item(ItemKind.CHANGE, data))
+    async def change_membership(
+        self, kind: MemberChange, member: int, context: bytes = b""
+    ) -> AppliedEntry:
+        data = ConfChange(kind, member, context).encode()
+        return await self._append(BatchItem(ItemKind.CONF_CHANGE, data))
 
-    def transfer(self, to: int) -> None:
-        self._say(lead(to, self.term))
+    def transfer_leadership(self, to: int) -> None:
+        self._enqueue(leader_claim_item(to, self.term))
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         try:
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 while True:
                     if not self.running:
-                        raise self._no_answer()
+                        raise self._unavailable_error()
                     with suppress(StoreError):
-                        newest = await self._newest()
+                        last_position = await self._fetch_last_position()
                         break
-                    await asyncio.sleep(AGAIN_SECONDS)
-                while self._replay.position < newest and self.running:
-                    await asyncio.wait({self._moved})
+                    await asyncio.sleep(RETRY_DELAY_S)
+                while self._replay.position < last_position and self.running:
+                    await asyncio.wait({self._progress})
         except TimeoutError:
-            raise self._no_answer() from None
+            raise self._unavailable_error() from None
         if not self.running:
-            raise self._no_answer()
+            raise self._unavailable_error()
 
-    async def _newest(self) -> int:
+    async def _fetch_last_position(self) -> int:
         """
         Return the store's last position, as read after this call began.
 
         Concurrent callers share one request.
         """
-        before = self._looking
+        before = self._position_task
         if before is not None and not before.done():
             await asyncio.wait({before})
-        if self._looking is before or self._looking is None:
-            self._looking = self._loop.create_task(self._journal.newest())
-            self._looking.add_done_callback(lambda task: task.cancelled() or task.exception())
-        looking = self._looking
+        if self._position_task is before or self._position_task is None:
+            self._position_task = self._loop.create_task(self._journal.last_position())
+            self._position_task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        looking = self._position_task
         await asyncio.wait({looking})
         if looking.cancelled():  # The replica was closed; do not cancel the caller too.
-            raise self._no_answer()
+            raise self._unavailable_error()
         return looking.result()
 
-    async def _append(self, item: Item) -> Applied:
-        require_fits(item.size, self._queue.room, "store")
-        if self._calls >= WAITING_MAX:
+    async def _append(self, item: BatchItem) -> AppliedEntry:
+        check_entry_size(item.size, self._queue.batch_bytes_max, "store")
+        if self._calls >= PENDING_MAX:
             raise NotStored(
-                f"too many writes are queued for the external store (limit {WAITING_MAX})",
+                f"too many writes are queued for the external store (limit {PENDING_MAX})",
                 "try again in a moment",
             )
         if not self.running:
-            raise self._no_answer()
-        waiting = self._queue.put(item)
+            raise self._unavailable_error()
+        queued = self._queue.put(item)
         self._calls += 1
         try:
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                applied = await waiting.answer
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                applied = await queued.future
         except TimeoutError:
-            raise (unknown_outcome() if waiting.perhaps else self._no_answer()) from None
+            raise (
+                unknown_outcome_error() if queued.maybe_stored else self._unavailable_error()
+            ) from None
         finally:
             self._calls -= 1
         if applied is None:
             raise NotStored("the cluster leader has changed", "try again in a moment")
         return applied
 
-    def _say(self, item: Item) -> None:
+    def _enqueue(self, item: BatchItem) -> None:
         """Queue an item without waiting for its result."""
         self._queue.put(item)
 
-    def _no_answer(self) -> NoQuorum:
+    def _unavailable_error(self) -> NoQuorum:
         if not self.running:
             return NoQuorum(
                 "this cluster member has stopped", "run `lb cluster status` for details"
             )
-        why = self.complaint or "its responses time out"
+        reason = self.store_error or "its responses time out"
         return NoQuorum(
-            f"the external store is unavailable: {why}",
+            f"the external store is unavailable: {reason}",
             "run `lb cluster status` for details; traffic is still being served",
         )
 
-    def _forget_sent(self) -> None:
+    def _fail_in_flight(self) -> None:
         """Fail all batches in flight, because their results will never be read."""
         for items in self._sent.values():
-            for waiting in items:
-                self._fail(waiting)
+            for queued in items:
+                self._fail_proposal(queued)
         self._sent.clear()
 
-    def _fail(self, waiting: Waiting, why: OperatorError | None = None) -> None:
-        """Fail a proposal with `why`, or with UnknownOutcome if it may be in the store."""
-        if not waiting.answer.done():
-            waiting.answer.set_exception(
-                unknown_outcome() if waiting.perhaps else why or self._no_answer()
+    def _fail_proposal(self, queued: QueuedItem, error: OperatorError | None = None) -> None:
+        """Fail a proposal with `error`, or with UnknownOutcome if it may be in the store."""
+        if not queued.future.done():
+            queued.future.set_exception(
+                unknown_outcome_error()
+                if queued.maybe_stored
+                else error or self._unavailable_error()
             )
-            waiting.answer.exception()  # Mark it as retrieved, as the caller may be gone.
+            queued.future.exception()  # Mark it as retrieved, as the caller may be gone.
 
     # --- Writing ------------------------------------------------------------------------------
 
-    async def _send(self) -> None:
+    async def _write_loop(self) -> None:
         while True:
             items = await self._queue.next_batch()
-            self._number += 1
-            began = self._loop.time()
-            handed = self._hand_over(items)
-            if not handed or not await self._is_taken():
-                await self._send_batch(items, perhaps=handed)
-            self._queue.sent(len(items), self._loop.time() - began)
+            self._batch_number += 1
+            started = self._loop.time()
+            forwarded = self._forward_batch(items)
+            if not forwarded or not await self._wait_for_forwarded():
+                await self._send_batch(items, maybe_stored=forwarded)
+            self._queue.on_batch_written(len(items), self._loop.time() - started)
 
-    async def _send_batch(self, items: Sequence[Waiting], *, perhaps: bool) -> None:
-        """Append a batch, retrying while a caller waits. `perhaps`: it may be stored already."""
-        until = self._loop.time() + ANSWER_SECONDS_MAX
-        while self._loop.time() < until:
+    async def _send_batch(self, items: Sequence[QueuedItem], *, maybe_stored: bool) -> None:
+        """
+        Append a batch, retrying while a caller waits. `maybe_stored`: it may be stored already.
+        """
+        deadline = self._loop.time() + REQUEST_TIMEOUT_S
+        while self._loop.time() < deadline:
             if (
-                not perhaps
+                not maybe_stored
             ):  # Drop timed-out items: the error already returned means nothing changed.
-                items = [each for each in items if not each.answer.done()]
-                self._sent[self._number] = list(items)
-            if all(each.answer.done() for each in items):
+                items = [each for each in items if not each.future.done()]
+                self._sent[self._batch_number] = list(items)
+            if all(each.future.done() for each in items):
                 return
-            batch = Batch(self._writer, self._number, tuple(each.item for each in items))
-            began = self._loop.time()
+            batch = Batch(self._writer, self._batch_number, tuple(each.item for each in items))
+            started = self._loop.time()
             for each in items:
-                each.perhaps = True
+                each.maybe_stored = True
             try:
                 await self._journal.append(batch.name, batch.encode())
             except StoreFull as error:
                 self._is_full = True
-                self._complain(error)
+                self._report_store_error(error)
                 for each in items:
-                    each.perhaps = perhaps
-                    self._fail(each, NotStored(error.message, error.hint))
+                    each.maybe_stored = maybe_stored
+                    self._fail_proposal(each, NotStored(error.message, error.hint))
                 return
             except StoreError as error:
-                perhaps = perhaps or (isinstance(error, StoreAway) and error.perhaps)
+                maybe_stored = maybe_stored or (
+                    isinstance(error, StoreUnavailable) and error.maybe_applied
+                )
                 for each in items:
-                    each.perhaps = perhaps
-                self._complain(error)
-                await asyncio.sleep(AGAIN_SECONDS)
+                    each.maybe_stored = maybe_stored
+                self._report_store_error(error)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
-                self.sync_times = (*self.sync_times[1:], self._loop.time() - began)
+                self.sync_times = (*self.sync_times[1:], self._loop.time() - started)
                 self._is_full = False
                 return
 
-    def _hand_over(self, items: Sequence[Waiting]) -> bool:
+    def _forward_batch(self, items: Sequence[QueuedItem]) -> bool:
         """
         Forward a batch for the leader to append with its own. Return False if it was not sent.
 
@@ -404,236 +428,242 @@ class JournalReplica:
         writer and number, so it is applied only once even if this member also appends it.
         """
         if (
-            self.leads
-            or self.complaint  # A direct append may get a definite outcome from the store.
-            or len(items) <= FEW_ITEMS
-            or self._loop.time() < self._alone_until
+            self.is_leader
+            or self.store_error  # A direct append may get a definite outcome from the store.
+            or len(items) <= DIRECT_ITEMS_MAX
+            or self._loop.time() < self._direct_until
         ):
             return False
-        data = Batch(self._writer, self._number, tuple(each.item for each in items)).encode()
+        data = Batch(self._writer, self._batch_number, tuple(each.item for each in items)).encode()
         leader, entry = self._replay.leader, LogEntry(0, 0, EntryKind.NORMAL, data)
         message = Message(MessageType.PROPOSE, self.id, leader, self.term, entries=(entry,))
-        if Item(ItemKind.BATCH, data).size > self._queue.room or not self._outside.send(
-            leader, encode(message)
-        ):
+        if BatchItem(
+            ItemKind.BATCH, data
+        ).size > self._queue.batch_bytes_max or not self._callbacks.send(leader, encode(message)):
             return False
-        self._sent[self._number] = list(items)
+        self._sent[self._batch_number] = list(items)
         for each in items:
-            each.perhaps = True
+            each.maybe_stored = True
         return True
 
-    async def _is_taken(self) -> bool:
+    async def _wait_for_forwarded(self) -> bool:
         """Wait until the forwarded batch is read back. Return False to append it directly."""
         leader = self._replay.leader
         with suppress(TimeoutError):
-            async with asyncio.timeout(HANDED_SECONDS_MAX):
-                while self._number in self._sent:
-                    if self._replay.leader != leader or self._loop.time() < self._alone_until:
+            async with asyncio.timeout(FORWARD_TIMEOUT_S):
+                while self._batch_number in self._sent:
+                    if self._replay.leader != leader or self._loop.time() < self._direct_until:
                         return False
-                    await asyncio.wait({self._moved})
+                    await asyncio.wait({self._progress})
                 return True
-        self._go_alone()
+        self._pause_forwarding()
         return False
 
-    def _go_alone(self) -> None:
-        self._alone_until = self._loop.time() + ALONE_SECONDS
-        self._stir()
+    def _pause_forwarding(self) -> None:
+        self._direct_until = self._loop.time() + DIRECT_APPEND_S
+        self._wake_waiters()
 
     # --- Reading ------------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
+    async def _read_loop(self) -> None:
         while self.running:
             try:
-                async with asyncio.timeout(None) as self._reading:
+                async with asyncio.timeout(None) as self._read_timeout:
                     start = self._replay.position
                     async with aclosing(self._journal.entries(start)) as pages:
                         async for page in pages:
-                            self._take(page)
+                            self._apply_page(page)
                             await asyncio.sleep(0)
             except TimeoutError:
                 log.debug("reading changes from the external store timed out; retrying")
-            except EntriesGone:
-                await self._skip()
+            except EntriesCompacted:
+                await self._restore_snapshot()
             except StoreError as error:
-                self._complain(error)
-                await asyncio.sleep(AGAIN_SECONDS)
+                self._report_store_error(error)
+                await asyncio.sleep(RETRY_DELAY_S)
 
-    def _read_anew(self) -> None:
-        if self._reading is not None:
+    def _restart_read(self) -> None:
+        if self._read_timeout is not None:
             with suppress(RuntimeError):  # The read is already ending.
-                self._reading.reschedule(self._loop.time())
+                self._read_timeout.reschedule(self._loop.time())
 
-    def _take(self, page: Sequence[JournalEntry]) -> None:
+    def _apply_page(self, page: Sequence[JournalEntry]) -> None:
         """Apply a page of entries. The first may repeat the entry at the current position."""
-        news: list[Applied] = []
+        applied_entries: list[AppliedEntry] = []
         before = (self.term, self._replay.leader)
         try:
             for entry in page:
                 batches = decode_entry(entry.data)
                 if entry.position == self._replay.position:
-                    if (batches[-1].writer, batches[-1].number) != self._replay.last:
-                        raise EntriesGone
+                    if (batches[-1].writer, batches[-1].number) != self._replay.last_batch:
+                        raise EntriesCompacted
                     continue
-                self._snapshots.count(sum(len(each.items) for each in batches), len(entry.data))
+                self._snapshots.count_entries(
+                    sum(len(each.items) for each in batches), len(entry.data)
+                )
                 for batch in batches:
-                    news += self._apply(entry.position, batch)
+                    applied_entries += self._apply_batch(entry.position, batch)
         except CannotApplyError as error:
-            self._outside.applied(news)
+            self._callbacks.on_applied(applied_entries)
             self.halt(error.message, error.hint)
             return
         if self.running:
-            self._outside.applied(news)
+            self._callbacks.on_applied(applied_entries)
             if before != (self.term, self._replay.leader):
-                self._look()
-        self._stir()
+                self._report_role_change()
+        self._wake_waiters()
 
-    def _stir(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake all tasks that wait for progress, so that they recheck their conditions."""
-        moved, self._moved = self._moved, self._loop.create_future()
-        moved.set_result(None)
+        progress, self._progress = self._progress, self._loop.create_future()
+        progress.set_result(None)
 
-    def _apply(self, position: int, batch: Batch) -> list[Applied]:
-        doubted, term = self._replay.doubted, self.term
-        done = self._replay.take(position, batch)
+    def _apply_batch(self, position: int, batch: Batch) -> list[AppliedEntry]:
+        probe_pending, term = self._replay.probe_pending, self.term
+        done = self._replay.apply_batch(position, batch)
         if self.term != term:
-            self._led_from = position
+            self._term_start = position
         if batch.writer == self._writer and done:
-            for waiting, applied in zip(self._sent.pop(batch.number, ()), done, strict=False):
-                if not waiting.answer.done():
-                    waiting.answer.set_result(applied)
+            for queued, applied in zip(self._sent.pop(batch.number, ()), done, strict=False):
+                if not queued.future.done():
+                    queued.future.set_result(applied)
             for number in [each for each in self._sent if each < batch.number]:
                 del self._sent[number]  # These batches were abandoned and can no longer apply.
-        if self._replay.doubted and not doubted:
-            self._asked_at = self._loop.time()
-            if self.leads:
-                self._say(Item(ItemKind.HERE, term=self.term))
-        elif doubted and not self._replay.doubted:
-            self._trusted_to = self._loop.time() + TRUST_SECONDS
-        news = [each for each in done if each is not None]
-        if position <= self._known_to:
-            return [replace(each, replayed=True) for each in news]
-        return news
+        if self._replay.probe_pending and not probe_pending:
+            self._probed_at = self._loop.time()
+            if self.is_leader:
+                self._enqueue(BatchItem(ItemKind.PROBE_REPLY, term=self.term))
+        elif probe_pending and not self._replay.probe_pending:
+            self._probe_valid_until = self._loop.time() + PROBE_VALID_S
+        applied_entries = [each for each in done if each is not None]
+        if position <= self._replay_end:
+            return [replace(each, replayed=True) for each in applied_entries]
+        return applied_entries
 
-    async def _skip(self) -> None:
+    async def _restore_snapshot(self) -> None:
         """Restore from the store's snapshot. If it is not ahead, the history has diverged."""
         try:
             saved = await self._journal.snapshot()
             if saved is None:
-                self._stray("the store is now empty")
+                self._report_divergence("the store is now empty")
                 return
-            replay = await asyncio.to_thread(Replay.decode, saved.position, saved.data)
+            replay = await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
         except StoreError as error:
-            self._complain(error)
-            await asyncio.sleep(AGAIN_SECONDS)
+            self._report_store_error(error)
+            await asyncio.sleep(RETRY_DELAY_S)
             return
         except BadStateError as error:
             self.halt(error.message, error.hint)
             return
-        ours, theirs = self._replay.registry, replay.registry
+        local, stored = self._replay.registry, replay.registry
         if saved.position <= self._replay.position:
-            self._stray("its entries differ from those that this instance has applied")
+            self._report_divergence("its entries differ from those that this instance has applied")
             return
-        if theirs.id != ours.id or theirs.revision < ours.revision:
-            self._stray(
-                f"its snapshot is at revision {theirs.revision}, but this instance is at revision "
-                f"{ours.revision}"
+        if stored.id != local.id or stored.revision < local.revision:
+            self._report_divergence(
+                f"its snapshot is at revision {stored.revision}, but this instance is at revision "
+                f"{local.revision}"
             )
             return
         self._replay = replay
-        self._forget_sent()  # A snapshot does not record the outcome of each proposal.
-        self._outside.restored(replay.registry)
-        self._look()
+        self._fail_in_flight()  # A snapshot does not record the outcome of each proposal.
+        self._callbacks.on_restored(replay.registry)
+        self._report_role_change()
 
-    def _stray(self, why: str) -> None:
+    def _report_divergence(self, reason: str) -> None:
         if self.running:
             self._stop()
-            self._strayed(why)
+            self._on_diverged(reason)
 
     # --- Store health and leader election -----------------------------------------------------
 
-    def _complain(self, error: StoreError) -> None:
-        if not self.complaint:
+    def _report_store_error(self, error: StoreError) -> None:
+        if not self.store_error:
             log.warning("cannot use the external store: %s; %s", error.message, error.hint)
-        self.complaint = error.message
+        self.store_error = error.message
 
-    def _look(self) -> None:
+    def _report_role_change(self) -> None:
         """Report a change of leader or term."""
-        self.led_since = self._loop.time()
-        role = Role.LEADER if self.leads else Role.FOLLOWER
-        self._outside.looked(SoftState(role, self._replay.leader))
+        self.role_changed_at = self._loop.time()
+        role = Role.LEADER if self.is_leader else Role.FOLLOWER
+        self._callbacks.on_role_change(SoftState(role, self._replay.leader))
 
-    async def _look_after(self) -> None:
-        look_at = 0.0
+    async def _monitor_loop(self) -> None:
+        next_check = 0.0
         while self.running:
             now = self._loop.time()
             for member in self.registry.members:
-                if member == self.id or self._outside.reaches(member):
-                    self.heard_at[member] = now
-            if self.complaint or now >= look_at:
-                look_at = now + STORE_EVERY
-                await self._look_at_store()
-            if not self.complaint:
-                self._see_to_leader()
-                if self.leads:  # Only one member needs to take snapshots.
+                if member == self.id or self._callbacks.is_connected(member):
+                    self.last_contact[member] = now
+            if self.store_error or now >= next_check:
+                next_check = now + STORE_CHECK_INTERVAL_S
+                await self._check_store()
+            if not self.store_error:
+                self._check_leader()
+                if self.is_leader:  # Only one member needs to take snapshots.
                     self._snapshots.save_if_due(self._replay)
-            elif self.leads and now > self.current_at + CUT_OFF_SECONDS:
-                self._give_place_up()
-            await asyncio.sleep(LOOK_EVERY)
+            elif self.is_leader and now > self.current_at + STEP_DOWN_AFTER_S:
+                self._yield_leadership()
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def _look_at_store(self) -> None:
-        before, began = self._replay.position, self._loop.time()
+    async def _check_store(self) -> None:
+        before, started = self._replay.position, self._loop.time()
         try:
-            newest = await self._newest()
+            last_position = await self._fetch_last_position()
         except StoreError as error:
-            self._complain(error)
+            self._report_store_error(error)
         else:
-            self._found(newest, before, began)
+            self._check_read_progress(last_position, before, started)
 
-    def _found(self, newest: int, before: int, began: float) -> None:
+    def _check_read_progress(self, last_position: int, before: int, started: float) -> None:
         """
         Compare the store's last position with the entries that were delivered.
 
-        `before` is this replica's position, and `began` the loop time, when the check started.
+        `before` is this replica's position, and `started` the loop time, when the check started.
         """
         position = self._replay.position
-        if newest < before or (newest > position == self._behind_at):
-            self._read_anew()  # The store lost entries, or the watch has stalled.
+        if last_position < before or (last_position > position == self._behind_at):
+            self._restart_read()  # The store lost entries, or the watch has stalled.
             return
-        self._behind_at = position if newest > position else 0
-        self.current_at = began
+        self._behind_at = position if last_position > position else 0
+        self.current_at = started
         if self._is_full:
-            self._say(Item(ItemKind.HERE, term=self.term))  # Test whether writes succeed again.
-        elif self.complaint:
+            self._enqueue(
+                BatchItem(ItemKind.PROBE_REPLY, term=self.term)
+            )  # Test whether writes succeed again.
+        elif self.store_error:
             log.info("the external store is available again")
-            self.complaint = ""
+            self.store_error = ""
 
-    def _see_to_leader(self) -> None:
+    def _check_leader(self) -> None:
         """Probe an unreachable leader through the store, and replace it if it does not respond."""
         replay, now = self._replay, self._loop.time()
-        if self.id not in replay.registry.members or self.leads:
+        if self.id not in replay.registry.members or self.is_leader:
             return
-        if replay.leader in (NOBODY, self.id):
-            self._say(lead(self.id, replay.term))
-        elif replay.doubted:
-            if now > self._asked_at + ASKED_SECONDS:
-                self._say(lead(self.id, replay.term))
-        elif now > max(self._trusted_to, self._leader_heard_at + SILENT_SECONDS):
-            self._say(Item(ItemKind.ASK, term=replay.term))
+        if replay.leader in (NO_MEMBER, self.id):
+            self._enqueue(leader_claim_item(self.id, replay.term))
+        elif replay.probe_pending:
+            if now > self._probed_at + PROBE_TIMEOUT_S:
+                self._enqueue(leader_claim_item(self.id, replay.term))
+        elif now > max(self._probe_valid_until, self._leader_last_contact + PROBE_AFTER_S):
+            self._enqueue(BatchItem(ItemKind.PROBE, term=replay.term))
 
-    def _give_place_up(self) -> None:
+    def _yield_leadership(self) -> None:
         """
         Transfer leadership to a member that may still be able to use the store.
 
         The other members can still reach this leader, so they would never probe it.
         """
-        if others := [each for each in self.registry.members if self._outside.reaches(each)]:
+        if others := [each for each in self.registry.members if self._callbacks.is_connected(each)]:
             to = secrets.choice(others)  # If this member fails too, the next check chooses again.
-            self._outside.send(to, encode(Message(MessageType.TIMEOUT_NOW, self.id, to, self.term)))
+            self._callbacks.send(
+                to, encode(Message(MessageType.TIMEOUT_NOW, self.id, to, self.term))
+            )
 
     @property
-    def _leader_heard_at(self) -> float:
-        return self.heard_at.get(self._replay.leader, self.led_since)
+    def _leader_last_contact(self) -> float:
+        return self.last_contact.get(self._replay.leader, self.role_changed_at)
 
 
 # The replica interface that `Group` uses, backed by the embedded log or by an external store.
-AnyReplica: TypeAlias = Replica | JournalReplica
+AnyReplica: TypeAlias = RaftReplica | JournalReplica

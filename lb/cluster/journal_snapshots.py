@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from lb.cluster.replay import Replay
+from lb.cluster.replay import JournalState
 from lb.cluster.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
 from lb.cluster.stores.journal import Journal, StoreError
 
 
-class JournalSnapshots:
+class JournalSnapshotter:
     """Saves a snapshot once enough entries were read. Failures are passed to `complain`."""
 
-    def __init__(self, journal: Journal, complain: Callable[[StoreError], None]) -> None:
+    def __init__(self, journal: Journal, on_error: Callable[[StoreError], None]) -> None:
         self._journal = journal
-        self._complain = complain
+        self._on_error = on_error
         self._entries_since = self._bytes_since = 0
         self._bytes = 0  # The size of the last snapshot saved.
         self._saving: asyncio.Task[None] | None = None
@@ -25,32 +25,32 @@ class JournalSnapshots:
             self._saving.cancel()
             await asyncio.gather(self._saving, return_exceptions=True)
 
-    def count(self, entries: int, size: int) -> None:
+    def count_entries(self, entries: int, size: int) -> None:
         """Record that `entries` items, totalling `size` bytes, were read."""
         self._entries_since += entries
         self._bytes_since += size
 
-    def save_if_due(self, replay: Replay) -> None:
-        worth = max(SNAPSHOT_BYTES, self._bytes)
-        is_due = self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= worth
+    def save_if_due(self, replay: JournalState) -> None:
+        threshold = max(SNAPSHOT_BYTES, self._bytes)
+        is_due = self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= threshold
         if is_due and self._saving is None:
             self._entries_since = self._bytes_since = 0
             self._saving = asyncio.get_running_loop().create_task(self._save(replay))
 
-    async def _save(self, replay: Replay) -> None:
+    async def _save(self, replay: JournalState) -> None:
         """Save a snapshot and compact up to the previous one, retaining the entries between."""
         try:
-            frozen = replay.frozen()
-            before = await self._journal.snapshot()
-            data = await asyncio.to_thread(frozen.encode)
-            version, position = (before.version, before.position) if before else (0, 0)
-            if position < frozen.position and await self._journal.save(
-                data, frozen.position, version
+            snapshot = replay.snapshot()
+            previous = await self._journal.snapshot()
+            data = await asyncio.to_thread(snapshot.encode)
+            version, position = (previous.version, previous.position) if previous else (0, 0)
+            if position < snapshot.position and await self._journal.save(
+                data, snapshot.position, version
             ):
                 self._bytes = len(data)
                 if position:
                     await self._journal.trim(position)
         except StoreError as error:
-            self._complain(error)
+            self._on_error(error)
         finally:
             self._saving = None

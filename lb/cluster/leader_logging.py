@@ -6,14 +6,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from lb.raft.messages import NOBODY
+from lb.raft.messages import NO_MEMBER
 
 log = logging.getLogger(__name__)
 
 LEADERLESS_S = 5.0  # Longer than any normal election; a warning is logged after this time.
 
 
-class LeaderLog:
+class LeaderChangeLogger:
     """
     Logs leader changes and counts them in `changes`.
 
@@ -23,36 +23,38 @@ class LeaderLog:
         takes_part: Returns whether this instance is participating and so expects a leader.
     """
 
-    def __init__(self, who: Callable[[int], str], takes_part: Callable[[], bool]) -> None:
+    def __init__(
+        self, describe: Callable[[int], str], is_participating: Callable[[], bool]
+    ) -> None:
         self.changes = 0
-        self._who = who
-        self._takes_part = takes_part
+        self._describe = describe
+        self._is_participating = is_participating
         self._loop = asyncio.get_running_loop()
 
-    def entered(self, leader: int) -> None:
+    def on_started(self, leader: int) -> None:
         """Log the leader, or start waiting for one, when this instance begins to participate."""
-        if leader == NOBODY:
-            self._await_leader()
+        if leader == NO_MEMBER:
+            self._start_leaderless_timer()
         else:
-            self._name(leader)
+            self._log_leader(leader)
 
-    def changed(self, before: int, leader: int) -> None:
-        """Handle a change of leader. Either ID may be `NOBODY`."""
-        if leader == NOBODY != before:
-            self._await_leader()
-        elif leader not in (before, NOBODY):
+    def on_leader_change(self, before: int, leader: int) -> None:
+        """Handle a change of leader. Either ID may be `NO_MEMBER`."""
+        if leader == NO_MEMBER != before:
+            self._start_leaderless_timer()
+        elif leader not in (before, NO_MEMBER):
             self.changes += 1
-            self._loop.call_soon(self._name, leader)
+            self._loop.call_soon(self._log_leader, leader)
 
-    def _name(self, leader: int) -> None:
-        if who := self._who(leader):
-            log.info("%s", who)
+    def _log_leader(self, leader: int) -> None:
+        if message := self._describe(leader):
+            log.info("%s", message)
 
-    def _await_leader(self) -> None:
-        self._loop.call_later(LEADERLESS_S, self._miss, self.changes)
+    def _start_leaderless_timer(self) -> None:
+        self._loop.call_later(LEADERLESS_S, self._warn_if_leaderless, self.changes)
 
-    def _miss(self, changes: int) -> None:
-        if not self._takes_part() or self.changes != changes:
+    def _warn_if_leaderless(self, changes: int) -> None:
+        if not self._is_participating() or self.changes != changes:
             return
         log.warning(
             "the cluster has had no leader for %d s: changes are rejected, but traffic is still "

@@ -13,32 +13,32 @@ from typing import Any, Concatenate, ParamSpec
 
 from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.leader_tasks import LeaderTasks
-from lb.cluster.member import TRANSFER_SECONDS_MAX, Group
+from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
 from lb.cluster.proposals import (
     NoQuorum,
     RefusedError,
     UnknownOutcome,
-    refuse,
+    raise_if_refused,
 )
-from lb.cluster.raft_replica import ELECTION_SECONDS
+from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
 from lb.cluster.transport.peers import (
     CallRefused,
-    Claim,
-    Method,
+    PeerIdentity,
     PeerRefused,
     PeerTimeout,
     PeerUnreachable,
+    RpcHandler,
 )
 from lb.errors import AccordError
-from lb.raft.messages import NOBODY
-from lb.registry import BackendEntry, By, RenewLease, from_plain, member_named, to_plain
-from lb.registry.locks import lost
+from lb.raft.messages import NO_MEMBER
+from lb.registry import Actor, BackendEntry, RenewLease, find_member, from_dict, to_dict
+from lb.registry.locks import lock_lost_refusal
 
-ASK_SECONDS_MAX = 4.5
+FORWARD_TIMEOUT_S = 4.5
 
 Plain = dict[str, Any]
 P = ParamSpec("P")
-Call = Callable[Concatenate["LeaderCalls", P], Awaitable[Plain]]
+Call = Callable[Concatenate["LeaderRpc", P], Awaitable[Plain]]
 
 ON_LEADER: dict[str, Call[...]] = {}  # The methods decorated with `on_leader`, by name.
 
@@ -53,18 +53,20 @@ def on_leader(method: Call[P]) -> Call[P]:
     ON_LEADER[method.__name__] = method
 
     @wraps(method)
-    async def anywhere(self: LeaderCalls, /, *given: P.args, **named: P.kwargs) -> Plain:
-        assert not named, "internal error: only a log position can be sent to the leader"
-        group = self._group
-        if group.member().leads:
-            return await method(self, *given, **named)
-        if group.peers is None or group.leader in (NOBODY, group.own_id):
+    async def wrapper(self: LeaderRpc, /, *args: P.args, **kwargs: P.kwargs) -> Plain:
+        assert not kwargs, "internal error: only a log position can be sent to the leader"
+        cluster = self._cluster
+        if cluster.require_replica().is_leader:
+            return await method(self, *args, **kwargs)
+        if cluster.peers is None or cluster.leader in (NO_MEMBER, cluster.own_id):
             raise NoQuorum("the cluster currently has no leader", "try again in a moment")
-        params = {"given": [to_plain(each) if isinstance(each, By) else each for each in given]}
+        params = {"given": [to_dict(each) if isinstance(each, Actor) else each for each in args]}
         try:
-            return await group.peers.call(group.leader, method.__name__, params, ASK_SECONDS_MAX)
+            return await cluster.peers.call(
+                cluster.leader, method.__name__, params, FORWARD_TIMEOUT_S
+            )
         except PeerRefused as error:
-            raise _raised_there(error) from None
+            raise _decode_peer_error(error) from None
         except PeerTimeout as error:
             raise UnknownOutcome(f"the cluster leader did not respond: {error.message}") from None
         except PeerUnreachable as error:
@@ -74,122 +76,122 @@ def on_leader(method: Call[P]) -> Call[P]:
                 ) from None
             raise NoQuorum(f"cannot reach the cluster leader: {error.message}") from None
 
-    return anywhere
+    return wrapper
 
 
-class LeaderCalls:
-    """The leader-only operations of one `Group`."""
+class LeaderRpc:
+    """The leader-only operations of one `ClusterMember`."""
 
-    def __init__(self, group: Group) -> None:
-        self._group = group
+    def __init__(self, cluster: ClusterMember) -> None:
+        self._cluster = cluster
 
     @on_leader
-    async def renew(self, upstream: str, key: str, by: By) -> Plain:
+    async def renew(self, upstream: str, key: str, by: Actor) -> Plain:
         """Renew a backend's lease. Return `{"ttl": seconds, "suspect": bool}`."""
-        replica, leader_tasks = self.leading()
+        replica, leader_tasks = self.require_leader()
 
-        def leased() -> BackendEntry | None:
+        def leased_backend() -> BackendEntry | None:
             entry = replica.registry.upstreams.get(upstream)
             backend = entry.backends.get(key) if entry else None
             return backend if backend and backend.ttl is not None else None
 
-        backend = leased()
+        backend = leased_backend()
         if backend is None:
             # A follower may have acknowledged it before the leader applied it.
-            await replica.confirm()
-            backend = leased()
-        gone = RefusedError(
+            await replica.read_barrier()
+            backend = leased_backend()
+        not_found = RefusedError(
             "not-found",
             f"{upstream} has no leased backend {key} (a backend registered with a ttl)",
             "register the backend again",
         )
         if backend is None:
-            raise gone
-        if not await leader_tasks.renew(upstream, key):
-            now = self._group.wall()
+            raise not_found
+        if not await leader_tasks.renew_lease(upstream, key):
+            now = self._cluster.wall()
             command = RenewLease(upstream=upstream, by=by, at=now, key=key)
-            refuse(await replica.propose(command))
-        elif leased() is None:  # The backend's removal was applied during the renewal.
-            raise gone
+            raise_if_refused(await replica.propose(command))
+        elif leased_backend() is None:  # The backend's removal was applied during the renewal.
+            raise not_found
         return {"ttl": backend.ttl, "suspect": False}
 
     @on_leader
     async def renew_lock(self, name: str, token: int) -> Plain:
         """Renew a lock for its full TTL. Raise RefusedError `lock-lost` if it is no longer held."""
-        replica, leader_tasks = self.leading()
+        replica, leader_tasks = self.require_leader()
         if await leader_tasks.renew_lock(name, token):
             return {}
-        why = lost(name, token, replica.registry.locks.get(name))
-        raise RefusedError(why.code.value, why.detail, why.hint)
+        reason = lock_lost_refusal(name, token, replica.registry.locks.get(name))
+        raise RefusedError(reason.code.value, reason.detail, reason.hint)
 
     @on_leader
-    async def remove(self, name: str, force: bool, by: By) -> Plain:
+    async def remove(self, name: str, force: bool, by: Actor) -> Plain:
         """Remove a member. With `force`, do so even if the voters left up are not a quorum."""
-        replica, leader_tasks = self.leading()
+        replica, leader_tasks = self.require_leader()
         # A new leader must commit an entry in its own term before it changes the membership.
-        await self._group.until(lambda: replica.up_to_date, ELECTION_SECONDS)
-        await leader_tasks.remove(name, by, force=force)
+        await self._cluster.wait_until(lambda: replica.is_ready_leader, ELECTION_TIMEOUT_S)
+        await leader_tasks.remove_member(name, by, force=force)
         return {"revision": replica.registry.revision}
 
     @on_leader
-    async def transfer(self, to: str | None, by: By) -> Plain:
+    async def transfer(self, to: str | None, by: Actor) -> Plain:
         """
         Transfer leadership to `to`, or by default to the most up-to-date other voter.
 
         Returns `{"leader": name}`.
         """
-        replica, leader_tasks = self.leading()
-        wanted = member_named(replica.registry, to) if to else leader_tasks.successor()
-        if wanted is None:
+        replica, leader_tasks = self.require_leader()
+        target = find_member(replica.registry, to) if to else leader_tasks.pick_successor()
+        if target is None:
             raise RefusedError(
                 "not-found",
                 f"member {to} does not exist"
                 if to
                 else "no other voting member is up to take over as the cluster leader",
             )
-        if wanted.id == replica.id:
-            return {"leader": wanted.name}
-        if wanted.id not in replica.status().conf.voters:
+        if target.id == replica.id:
+            return {"leader": target.name}
+        if target.id not in replica.status().conf.voters:
             raise RefusedError(
                 "conflict",
-                f"{wanted.name} is a learner (a non-voting member) and cannot become the leader",
+                f"{target.name} is a learner (a non-voting member) and cannot become the leader",
             )
-        if not leader_tasks.is_up(wanted.id):
+        if not leader_tasks.is_up(target.id):
             raise RefusedError(
                 "conflict",
-                f"{wanted.name} is unresponsive and cannot become the leader",
+                f"{target.name} is unresponsive and cannot become the leader",
                 "run `lb cluster status` to see which members are up",
             )
-        replica.transfer(wanted.id)
-        patience = TRANSFER_SECONDS_MAX + ELECTION_SECONDS
-        if await self._group.until(lambda: self._group.leader == wanted.id, patience):
-            return {"leader": wanted.name}
+        replica.transfer_leadership(target.id)
+        timeout = TRANSFER_TIMEOUT_S + ELECTION_TIMEOUT_S
+        if await self._cluster.wait_until(lambda: self._cluster.leader == target.id, timeout):
+            return {"leader": target.name}
         raise NoQuorum(
-            f"{wanted.name} did not become the leader in time",
+            f"{target.name} did not become the leader in time",
             "run `lb cluster status` for details",
         )
 
-    def leading(self) -> tuple[AnyReplica, LeaderTasks]:
+    def require_leader(self) -> tuple[AnyReplica, LeaderTasks]:
         """Return the replica and its leader tasks. Raise NoQuorum unless this is the leader."""
-        replica, leader_tasks = self._group.replica, self._group.leader_tasks
-        if replica is None or leader_tasks is None or not replica.leads:
+        replica, leader_tasks = self._cluster.replica, self._cluster.leader_tasks
+        if replica is None or leader_tasks is None or not replica.is_leader:
             raise NoQuorum(
-                f"{self._group.name} is not the cluster leader", "send the request to the leader"
+                f"{self._cluster.name} is not the cluster leader", "send the request to the leader"
             )
         return replica, leader_tasks
 
-    def for_leader(self) -> Mapping[str, Method]:
+    def leader_rpc_handlers(self) -> Mapping[str, RpcHandler]:
         """Return the RPC handlers for forwarded calls, by method name."""
 
-        def method(call: Call[...]) -> Method:
-            async def run(_: Claim, params: Plain) -> Plain:
-                given = (
-                    from_plain(By, each) if isinstance(each, dict) else each
+        def method(call: Call[...]) -> RpcHandler:
+            async def run(_: PeerIdentity, params: Plain) -> Plain:
+                args = (
+                    from_dict(Actor, each) if isinstance(each, dict) else each
                     for each in params["given"]
                 )
-                return await call(self, *given)
+                return await call(self, *args)
 
-            return refusing(run)
+            return with_rpc_errors(run)
 
         return {name: method(call) for name, call in ON_LEADER.items()}
 
@@ -197,10 +199,10 @@ class LeaderCalls:
 # --- Passing errors between members ---------------------------------------------------------------
 
 
-def refusing(method: Method) -> Method:
+def with_rpc_errors(method: RpcHandler) -> RpcHandler:
     """Wrap an RPC handler so that its errors reach the caller as `CallRefused` with a code."""
 
-    async def call(claim: Claim, params: Plain) -> Plain:
+    async def call(claim: PeerIdentity, params: Plain) -> Plain:
         try:
             return await method(claim, params)
         except (KeyError, TypeError, ValueError) as error:
@@ -214,7 +216,7 @@ def refusing(method: Method) -> Method:
     return call
 
 
-def _raised_there(refused: PeerRefused) -> AccordError:
+def _decode_peer_error(refused: PeerRefused) -> AccordError:
     """Convert a peer's error response back to the exception that the peer raised."""
     for kind in (NoQuorum, UnknownOutcome):
         if refused.code == kind.code:

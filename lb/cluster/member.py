@@ -2,7 +2,7 @@
 The lifecycle of this instance's cluster membership, and the implementation of `store.Store`.
 
 A standalone instance runs the same code as a single-member cluster. An instance with configured
-peers queries them before it bootstraps or joins (`formation`), and serves traffic from its config
+peers queries them before it bootstraps or joins (`bootstrap`), and serves traffic from its config
 file meanwhile. After a loss of quorum, a damaged log or a disk failure, traffic is still routed by
 the last good registry: see `last_good`.
 
@@ -21,72 +21,72 @@ from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
-from lb.cluster.bootstrap import Formation, next_address
+from lb.cluster.bootstrap import Bootstrap, choose_peer_address
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.journal_replica import AnyReplica
-from lb.cluster.last_known_good import RoutedRegistry
-from lb.cluster.leader_logging import LeaderLog
+from lb.cluster.last_known_good import ActiveRegistry
+from lb.cluster.leader_logging import LeaderChangeLogger
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
-from lb.cluster.member_monitor import REMOVED, OtherMembers
-from lb.cluster.peer_diagnosis import OwnPlace
+from lb.cluster.member_monitor import REMOVED, MemberMonitor
+from lb.cluster.peer_diagnosis import ClusterLocation
 from lb.cluster.proposals import (
     NoQuorum,
     NotStored,
     OnChange,
 )
-from lb.cluster.raft_replica import Outside, Replica
-from lb.cluster.state_machine import Applied, BadStateError
-from lb.cluster.store_bootstrap import Attachment
+from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.state_machine import AppliedEntry, BadStateError
+from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
-    FILES_EVERY,
+    CERT_CHECK_INTERVAL_S,
     PROTOCOL,
-    Claim,
-    Method,
+    PeerCredentials,
+    PeerIdentity,
     PeerRefused,
-    Peers,
     PeerTimeout,
+    PeerTransport,
     PeerUnreachable,
-    Security,
+    RpcHandler,
 )
-from lb.cluster.transport.security import TlsFiles, security_of
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.transport.security import TlsFiles, load_credentials
+from lb.config.schema import Cluster as GroupConfig
 from lb.errors import OperatorError, StartError
-from lb.ipc.build_id import BUILD
-from lb.raft.messages import NOBODY, SoftState
-from lb.registry import LEVEL, Command, Registry, Reply, level_of
-from lb.storage.wal import DamagedLog
+from lb.ipc.build_id import BUILD_ID
+from lb.raft.messages import NO_MEMBER, SoftState
+from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_level
+from lb.storage.wal import CorruptLog
 from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)
 
-LEAD_SECONDS_MAX = 3.0  # How long startup waits for a sole voter to elect itself.
-TRANSFER_SECONDS_MAX = 1.0
+SELF_ELECTION_TIMEOUT_S = 3.0  # How long startup waits for a sole voter to elect itself.
+TRANSFER_TIMEOUT_S = 1.0
 
-WENT_BACK = (
+LOG_ROLLED_BACK = (
     "this instance's cluster log is older than its last-good.json: the disk lost writes, or raft/ "
     "was restored from an older copy"
 )
-JOIN_ANEW = (
+REJOIN_HINT = (
     "to rejoin the cluster, stop this instance, remove raft/ from its data_dir, and start it again"
 )
 
 NO_VOTE: Final = "this instance is not a voter in its cluster yet"
-FIRST_VOTE_SECONDS: Final = 60.0  # Maximum time after startup that having no vote blocks readiness.
+PROMOTION_WAIT_S: Final = 60.0  # Maximum time after startup that having no vote blocks readiness.
 
-OnApplied = Callable[[Sequence[Applied]], None]
+OnApplied = Callable[[Sequence[AppliedEntry]], None]
 Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
-    """Why this instance is not participating: a `status.GroupState`, and details with advice."""
+class HaltReason:
+    """Why this instance is not participating: a `status.ClusterState`, and details with advice."""
 
     state: str
     detail: str
 
 
-class Group:
+class ClusterMember:
     """
     This instance's view of its cluster. Call `open`, then `serve`, and finally `close`.
 
@@ -107,31 +107,31 @@ class Group:
         self.files = IdentityFiles(data_dir)
         self.replica: AnyReplica | None = None
         self.leader_tasks: LeaderTasks | None = None
-        self.peers: Peers | None = None
+        self.peers: PeerTransport | None = None
         self.identity: MemberIdentity | None = None
-        self.trouble: Trouble | None = None
-        self.formation = Attachment(self) if self._has_store else Formation(self)
-        self.others = OtherMembers(self)
-        self.leaders = LeaderLog(
-            self._who_leads, lambda: self.replica is not None and self.trouble is None
+        self.halted: HaltReason | None = None
+        self.bootstrap = StoreBootstrap(self) if self._has_store else Bootstrap(self)
+        self.monitor = MemberMonitor(self)
+        self.leader_logger = LeaderChangeLogger(
+            self._describe_leader, lambda: self.replica is not None and self.halted is None
         )
         # Returns the status reported to peers; see `serve`.
-        self.own_news: Callable[[], Plain] = dict
-        self.unmet = ""  # Why peer connections cannot be set up, if they cannot.
-        self._store = _store_of(config())
-        self._leader = NOBODY
-        self._votes_by = asyncio.get_running_loop().time() + FIRST_VOTE_SECONDS
-        self._rung: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.own_report: Callable[[], Plain] = dict
+        self.transport_error = ""  # Why peer connections cannot be set up, if they cannot.
+        self._store = _store_settings(config())
+        self._leader = NO_MEMBER
+        self._promotion_deadline = asyncio.get_running_loop().time() + PROMOTION_WAIT_S
+        self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._on_change: list[OnChange] = []
         self._on_applied: list[OnApplied] = []
-        self._methods: dict[str, Method] = {}
-        self._dialled: dict[int, str] = {}  # The address in use for each peer, by member ID.
+        self._methods: dict[str, RpcHandler] = {}
+        self._peer_addresses: dict[int, str] = {}  # The address in use for each peer, by member ID.
         self._tasks = RestartingTasks()
         self._leaving: asyncio.Task[None] | None = None  # Stops the replica when we leave a log.
         self.recovery: asyncio.Task[Plain] | None = None  # The latest recovery; see `disaster`.
-        self._security: Security | None = None  # The credentials that `peers` uses.
+        self._security: PeerCredentials | None = None  # The credentials that `peers` uses.
         self._loop = asyncio.get_running_loop()
-        self.routed = RoutedRegistry(data_dir, self._loop.time, wall)
+        self.active = ActiveRegistry(data_dir, self._loop.time, wall)
 
     # --- Startup and shutdown -----------------------------------------------------------------
 
@@ -148,49 +148,49 @@ class Group:
         Raises:
             StartError: The data_dir is unusable.
         """
-        await self.routed.open()
+        await self.active.open()
         try:
-            await self._take_part(failed_disk)
-        except DamagedLog as error:
-            await self._give_up_log(f"{error.message}; {error.hint}")
+            await self._resume_or_bootstrap(failed_disk)
+        except CorruptLog as error:
+            await self._abandon_log(f"{error.message}; {error.hint}")
         except BadStateError as error:
-            self._give_up("stopped-apply", f"{error.message}; {error.hint}")
+            self._stop_participating("stopped-apply", f"{error.message}; {error.hint}")
         except StartError as error:
             if not serving:
                 raise
-            await self._give_up_log(f"{error.message}; {error.hint}, and restart this instance")
-        if self.replica is not None and self.replica.votes_alone:
+            await self._abandon_log(f"{error.message}; {error.hint}, and restart this instance")
+        if self.replica is not None and self.replica.is_sole_voter:
             replica = self.replica  # Wait until every acknowledged write has been applied.
-            await self.until(lambda: replica.up_to_date, LEAD_SECONDS_MAX)
+            await self.wait_until(lambda: replica.is_ready_leader, SELF_ELECTION_TIMEOUT_S)
 
-    async def _take_part(self, failed_disk: str) -> None:
+    async def _resume_or_bootstrap(self, failed_disk: str) -> None:
         """Resume as the member stored in data_dir, or bootstrap if new and without peers."""
         if self._has_store:
             return  # `serve` connects to the store in the background.
         self.identity = identity = await asyncio.to_thread(self._read_identity)
-        if identity is not None and identity.standing is MemberStage.MEMBER:
+        if identity is not None and identity.stage is MemberStage.MEMBER:
             if failed_disk:
-                await self._give_up_log(failed_disk)
-            elif identity.stopped:
-                self._give_up("stopped-apply", identity.stopped)
-            elif await self.begin(identity, again=True):
+                await self._abandon_log(failed_disk)
+            elif identity.halt_reason:
+                self._stop_participating("stopped-apply", identity.halt_reason)
+            elif await self.start_replica(identity, is_restart=True):
                 return
-            elif self.routed.is_of_one(identity.member):
-                aside = await asyncio.to_thread(self.files.set_aside, "older")
-                log.error("%s; the log was moved to %s", WENT_BACK, aside)
-                await self.formation.found(self.routed.kept)
+            elif self.active.is_sole_member(identity.member):
+                backup_path = await asyncio.to_thread(self.files.move_log_aside, "older")
+                log.error("%s; the log was moved to %s", LOG_ROLLED_BACK, backup_path)
+                await self.bootstrap.bootstrap(self.active.stored)
             else:
-                why = f"{WENT_BACK}; {JOIN_ANEW}"
-                self.identity = await asyncio.to_thread(self.files.stop, identity, why)
-                self._give_up("stopped-apply", why)
+                reason = f"{LOG_ROLLED_BACK}; {REJOIN_HINT}"
+                self.identity = await asyncio.to_thread(self.files.record_halt, identity, reason)
+                self._stop_participating("stopped-apply", reason)
         elif self._is_alone:
-            await self.formation.found(self.routed.kept)
+            await self.bootstrap.bootstrap(self.active.stored)
 
     async def serve(
         self,
         sock: socket.socket | None,
-        methods: Mapping[str, Method],
-        own_news: Callable[[], Plain] = dict,
+        methods: Mapping[str, RpcHandler],
+        own_report: Callable[[], Plain] = dict,
         *,
         serving: bool = False,
     ) -> None:
@@ -199,110 +199,115 @@ class Group:
 
         Args:
             methods: The RPC handlers that peers may call, by name.
-            own_news: Returns the status that this instance reports to its peers.
+            own_report: Returns the status that this instance reports to its peers.
             serving: The instance already serves traffic. It then retries in the background instead
                 of raising OperatorError.
 
         Raises:
             OperatorError: The certificates cannot be loaded.
         """
-        self.own_news = own_news
+        self.own_report = own_report
         if self.config() is None or sock is None:
             return
         self._methods.update(methods)
         try:
-            await self._meet_others(sock)
+            await self._start_transport(sock)
         except OperatorError as error:
             if not serving:
                 raise
-            log.error("cannot connect to other cluster members: %s", error.brief)
-            self.unmet = f"{error.message}; {error.hint}"
-            self._tasks.begin(lambda: self._meet_others_later(sock))
+            log.error("cannot connect to other cluster members: %s", error.summary)
+            self.transport_error = f"{error.message}; {error.hint}"
+            self._tasks.start(lambda: self._retry_start_transport(sock))
 
-    async def _meet_others_later(self, sock: socket.socket) -> None:
+    async def _retry_start_transport(self, sock: socket.socket) -> None:
         try:
-            while self.unmet:
-                await asyncio.sleep(FILES_EVERY)
+            while self.transport_error:
+                await asyncio.sleep(CERT_CHECK_INTERVAL_S)
                 with suppress(OperatorError):
-                    await self._meet_others(sock)
-                    self.unmet = ""
+                    await self._start_transport(sock)
+                    self.transport_error = ""
         finally:
-            if self.unmet:
+            if self.transport_error:
                 sock.close()
 
-    async def _meet_others(self, sock: socket.socket) -> None:
+    async def _start_transport(self, sock: socket.socket) -> None:
         config = self.config()
         assert config is not None, "internal error: connecting to peers without [cluster]"
-        self._security = await asyncio.to_thread(security_of, config)
-        self.peers = Peers(
-            self._claim, self._security, self._hear, self._methods, self._admits, self._miss
+        self._security = await asyncio.to_thread(load_credentials, config)
+        self.peers = PeerTransport(
+            self._own_claim,
+            self._security,
+            self._on_message,
+            self._methods,
+            self._peer_rejection_reason,
+            self._on_peer_exited,
         )
         await self.peers.open(sock)
-        self._meet()
-        self._tasks.begin(self.others.run)
-        if self.replica is None and self.trouble is None:
-            self._tasks.begin(self.formation.run)
+        self._on_membership_change()
+        self._tasks.start(self.monitor.run)
+        if self.replica is None and self.halted is None:
+            self._tasks.start(self.bootstrap.run)
 
-    def adopt(self) -> None:
+    def apply_config(self) -> None:
         """Apply a reloaded config's cluster secret, TLS files and store location."""
         config, security = self.config(), self._security
         if security is None or config is None:
             return
         files = config.tls and TlsFiles(config.tls.cert, config.tls.key, config.tls.ca)
         if config.security == "secret" or files != security.files:
-            security.adopt(security_of(config))
-        before, self._store = self._store, _store_of(config)
-        if self._store != before and self.trouble is None:
+            security.update_from(load_credentials(config))
+        before, self._store = self._store, _store_settings(config)
+        if self._store != before and self.halted is None:
             log.info(
                 "cluster state location changed: now using %s",
                 config.store or "the Raft log on the members' own disks",
             )
-            self.formation = Attachment(self) if config.store else Formation(self)
-            self._look_anew()
+            self.bootstrap = StoreBootstrap(self) if config.store else Bootstrap(self)
+            self._rejoin()
 
     async def close(self) -> None:
         await self._tasks.close()
         for task in filter(None, (self._leaving, self.recovery)):
             await asyncio.wait({task})  # Not cancelled: the log must close before it is unlocked.
-        await self.end_replica()
+        await self.stop_replica()
         if self.peers is not None:
             await self.peers.close()
-        await self.routed.close()
+        await self.active.close()
 
-    async def hand_over(self) -> None:
+    async def transfer_leadership(self) -> None:
         """Transfer leadership if this member is the leader and another voter is up."""
         replica = self.replica
-        if replica is None or self.leader_tasks is None or not replica.leads:
+        if replica is None or self.leader_tasks is None or not replica.is_leader:
             return
-        successor = self.leader_tasks.successor()
+        successor = self.leader_tasks.pick_successor()
         if successor is None:
             return
-        replica.transfer(successor.id)
-        await self.until(lambda: not replica.leads, TRANSFER_SECONDS_MAX)
+        replica.transfer_leadership(successor.id)
+        await self.wait_until(lambda: not replica.is_leader, TRANSFER_TIMEOUT_S)
 
-    async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """
         Wait up to `seconds` for `condition`, and return whether it became true.
 
         The condition is checked when a replica starts, entries are applied or the leader changes.
         """
-        until = self._loop.time() + seconds
+        deadline = self._loop.time() + seconds
         while not condition():
-            left = until - self._loop.time()
-            if left <= 0:
+            remaining = deadline - self._loop.time()
+            if remaining <= 0:
                 return False
-            await asyncio.wait({self._rung}, timeout=left)
+            await asyncio.wait({self._wakeup}, timeout=remaining)
         return True
 
-    def _ring(self) -> None:
-        rung, self._rung = self._rung, self._loop.create_future()
-        rung.set_result(None)
+    def _wake_waiters(self) -> None:
+        wakeup, self._wakeup = self._wakeup, self._loop.create_future()
+        wakeup.set_result(None)
 
-    async def end_replica(self) -> None:
+    async def stop_replica(self) -> None:
         """Stop the replica and its leader tasks."""
         leader_tasks, self.leader_tasks = self.leader_tasks, None
         replica, self.replica = self.replica, None
-        self.others.divergence = DivergenceCheck()
+        self.monitor.divergence = DivergenceCheck()
         if leader_tasks is not None:
             await leader_tasks.close()
         if replica is not None:
@@ -328,8 +333,8 @@ class Group:
         """Load the member identity, discarding the log of an interrupted bootstrap or join."""
         identity = self.files.read()
         if identity is None:
-            return self.files.of_log() if self.files.has_log else None
-        if identity.standing is MemberStage.MEMBER:
+            return self.files.recover_from_log() if self.files.has_log else None
+        if identity.stage is MemberStage.MEMBER:
             if not self.files.has_log:
                 log.warning(
                     "the Raft log of cluster member %x is missing from data_dir: this instance "
@@ -339,110 +344,115 @@ class Group:
                 return None
             return identity
         if self.files.has_log:
-            self.files.discard_unfinished()
-        return identity if identity.standing is MemberStage.JOINING else None
+            self.files.discard_unfinished_log()
+        return identity if identity.stage is MemberStage.JOINING else None
 
-    async def begin(self, identity: MemberIdentity, *, again: bool = False) -> bool:
+    async def start_replica(self, identity: MemberIdentity, *, is_restart: bool = False) -> bool:
         """
         Open the embedded log and start a replica as `identity`.
 
         Returns:
-            False if this is a restart (`again`) and the log lacks entries that were applied before.
+            False if this is a restart (`is_restart`) and the log lacks entries that were applied
+            before.
                 The log may then have lost votes too, so no replica is started.
 
         Raises:
-            DamagedLog: The log cannot be trusted.
+            CorruptLog: The log cannot be trusted.
             BadStateError: This version cannot read the log's snapshot.
         """
-        storage, recovered = await asyncio.to_thread(self.files.open, identity)
-        if again and self.routed.outran(identity.group, recovered):
+        storage, recovered = await asyncio.to_thread(self.files.open_log, identity)
+        if is_restart and self.active.is_ahead_of_log(identity.cluster, recovered):
             storage.close()
             return False
         try:
-            replica = Replica(storage, recovered, self.outside())
+            replica = RaftReplica(storage, recovered, self.replica_callbacks())
         except BadStateError:
             storage.close()
             raise
-        self.enter(identity, replica)
+        self.activate_replica(identity, replica)
         replica.start()
         return True
 
-    def outside(self) -> Outside:
+    def replica_callbacks(self) -> ReplicaCallbacks:
         """Return the callbacks that connect a replica to this object."""
-        return Outside(
+        return ReplicaCallbacks(
             send=self._send,
-            reaches=self._reaches,
-            applied=self._applied,
-            restored=self._restored,
-            looked=self._looked,
-            halted=self._halted,
+            is_connected=self._is_connected,
+            on_applied=self._on_applied_entries,
+            on_restored=self._on_restored,
+            on_role_change=self._on_role_change,
+            on_halted=self._on_halted,
         )
 
-    def enter(self, identity: MemberIdentity, replica: AnyReplica) -> None:
+    def activate_replica(self, identity: MemberIdentity, replica: AnyReplica) -> None:
         """Make `replica` the active replica and start its leader tasks."""
         self.identity, self.replica = identity, replica
         config = self.config()
         # A move to a store keeps the cluster ID, so the ID alone does not identify the log.
-        store = config.store if config and not replica.own_log else None
-        self.others.divergence = DivergenceCheck(f"{identity.group} {store or 'embedded'}")
+        store = config.store if config and not replica.has_embedded_log else None
+        self.monitor.divergence = DivergenceCheck(f"{identity.cluster} {store or 'embedded'}")
         self.leader_tasks = LeaderTasks(
             replica,
             config.voters if config else 1,
             self.name,
-            self.others.wishes,
-            self.others.ask,
+            self.monitor.member_reports,
+            self.monitor.poll_members,
             self.wall,
         )
-        self.leaders.entered(self._leader)
-        self._show()
-        self.formation.compare_rule()
-        self._meet()
-        self._ring()
-        self._loop.call_soon(self._changed)
+        self.leader_logger.on_started(self._leader)
+        self._update_active_registry()
+        self.bootstrap.warn_if_election_differs()
+        self._on_membership_change()
+        self._wake_waiters()
+        self._loop.call_soon(self._notify_subscribers)
 
-    def strayed(self, why: str) -> None:
+    def on_store_diverged(self, reason: str) -> None:
         """Rejoin after the store's history diverged, routing by the current registry meanwhile."""
         if self.replica is None or (self._leaving is not None and not self._leaving.done()):
             return  # The instance is already rejoining, or is about to.
-        log.error("the external store changed unexpectedly: %s", why)
-        self._look_anew()
+        log.error("the external store changed unexpectedly: %s", reason)
+        self._rejoin()
 
-    def _look_anew(self) -> None:
+    def _rejoin(self) -> None:
         """Stop the replica and rerun formation, routing by the current registry meanwhile."""
-        self.routed.hold()
-        self._leader = NOBODY
-        before, formation = self._leaving, self.formation
+        self.active.pin()
+        self._leader = NO_MEMBER
+        before, bootstrap = self._leaving, self.bootstrap
 
         async def leave() -> None:
             if before is not None:
                 await asyncio.wait({before})  # The earlier task could stop the new replica.
-            await self.end_replica()
+            await self.stop_replica()
             self.identity = None  # Formation determines the identity again.
-            if formation is self.formation:
-                self._tasks.begin(formation.run)
+            if bootstrap is self.bootstrap:
+                self._tasks.start(bootstrap.run)
 
         self._leaving = self._loop.create_task(leave())
 
-    async def _give_up_log(self, why: str) -> None:
+    async def _abandon_log(self, reason: str) -> None:
         """
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
-        if not await self.routed.salvage(await asyncio.to_thread(self.files.salvage)):
-            why += "; first, save the cluster state on another disk with `lb cluster backup FILE`"
-        self._give_up("damaged", why)
+        if not await self.active.save_salvaged(
+            await asyncio.to_thread(self.files.salvage_registry)
+        ):
+            reason += (
+                "; first, save the cluster state on another disk with `lb cluster backup FILE`"
+            )
+        self._stop_participating("damaged", reason)
 
-    def _give_up(self, state: str, detail: str) -> None:
+    def _stop_participating(self, state: str, detail: str) -> None:
         """Stop participating in the cluster. Traffic is still routed by the current registry."""
-        self.trouble = Trouble(state, detail)
+        self.halted = HaltReason(state, detail)
         log.error("this instance is not participating in its cluster: %s", detail)
-        self._loop.call_soon(self._changed)
+        self._loop.call_soon(self._notify_subscribers)
 
     # --- Public interface ---------------------------------------------------------------------
 
     @property
     def registry(self) -> Registry:
         """The newest registry that is safe to route traffic by."""
-        return self.routed.registry
+        return self.active.registry
 
     @property
     def address(self) -> str:
@@ -451,60 +461,65 @@ class Group:
         return "" if config is None else config.members.get(self.name, config.listen)
 
     @property
-    def place(self) -> OwnPlace:
+    def location(self) -> ClusterLocation:
         """The cluster ID and store URL, for comparison with those that other members report."""
         config = self.config()
-        return OwnPlace(self.registry.id, config.store if config else None)
+        return ClusterLocation(self.registry.id, config.store if config else None)
 
     @property
     def is_removed(self) -> bool:
-        return self.trouble is not None and self.trouble.state == "removed"
+        return self.halted is not None and self.halted.state == "removed"
 
-    def without_vote(self) -> str:
+    def awaiting_promotion_reason(self) -> str:
         """
         Return a reason to stay unready while a member that joined a cluster awaits promotion.
 
-        The check applies only once, within `FIRST_VOTE_SECONDS` of startup. A rolling restart moves
+        The check applies only once, within `PROMOTION_WAIT_S` of startup. A rolling restart moves
         on as soon as this instance is ready, and would lose quorum if it could not vote yet. The
         result is empty while a new cluster is forming, as there is no quorum to lose, and with an
         external store, where members do not vote.
         """
         config = self.config()
-        if config is None or config.store or self.trouble or self._loop.time() >= self._votes_by:
+        if (
+            config is None
+            or config.store
+            or self.halted
+            or self._loop.time() >= self._promotion_deadline
+        ):
             return ""
         if self.replica is None:
-            late = isinstance(self.formation, Formation) and self.formation.comes_late
+            awaits_vote = isinstance(self.bootstrap, Bootstrap) and self.bootstrap.cluster_exists
         else:
             members, own = self.registry.members, self.registry.members.get(self.own_id)
             voters = sum(each.voter for each in members.values())
             wanted = config.voter is True or (config.voter == "auto" and voters < config.voters)
             # If `own` is None, the registry is still the last good one from before the join.
-            late = own is None or (wanted and not own.voter)
-        unheard = isinstance(self.formation, Formation) and not self.formation.heard
-        if not late and (self.replica is not None or not unheard):
-            self._votes_by = 0.0
-        return NO_VOTE if late else ""
+            awaits_vote = own is None or (wanted and not own.voter)
+        no_responses = isinstance(self.bootstrap, Bootstrap) and not self.bootstrap.any_responded
+        if not awaits_vote and (self.replica is not None or not no_responses):
+            self._promotion_deadline = 0.0
+        return NO_VOTE if awaits_vote else ""
 
     @property
     def has_leader(self) -> bool:
         """Whether a leader is known that writes can be sent to."""
-        return self._leader != NOBODY
+        return self._leader != NO_MEMBER
 
     @property
     def leader(self) -> int:
         return self._leader
 
-    def _who_leads(self, leader: int) -> str:
+    def _describe_leader(self, leader: int) -> str:
         if self.config() is None or self.replica is None:
             return ""
         member = self.registry.members.get(leader)
-        met = self.peers.connected.get(leader) if self.peers else None
-        name = member.name if member else met.name if met else f"member {leader:x}"
+        peer = self.peers.connected.get(leader) if self.peers else None
+        name = member.name if member else peer.name if peer else f"member {leader:x}"
         return f"{name} is the cluster leader (term {self.replica.term})"
 
     @property
     def own_id(self) -> int:
-        return self.identity.member if self.identity else NOBODY
+        return self.identity.member if self.identity else NO_MEMBER
 
     async def propose(self, command: Command) -> Reply:
         """
@@ -513,15 +528,15 @@ class Group:
         Raises:
             RefusedError: A member does not support this type of command.
         """
-        replica = self.member()
-        if not replica.leads and self.others.have_no_room():
+        replica = self.require_replica()
+        if not replica.is_leader and self.monitor.are_all_voter_disks_full():
             # The leader would drop the proposal silently, leaving its outcome unknown here.
             raise NotStored(
                 "cannot store the change: the disks of all voting cluster members are nearly full",
                 "free disk space",
             )
-        if (level := level_of(command)) > replica.registry.level:
-            await self.others.require_level(level, command.by)
+        if (level := required_level(command)) > replica.registry.level:
+            await self.monitor.require_feature_level(level, command.by)
         return await replica.propose(command)
 
     def subscribe(self, on_change: OnChange) -> None:
@@ -532,15 +547,15 @@ class Group:
         """Register a callback for applied entries that changed the revision, in log order."""
         self._on_applied.append(on_applied)
 
-    def member(self) -> AnyReplica:
+    def require_replica(self) -> AnyReplica:
         """Return the replica. Raise NoQuorum if this instance is not participating."""
-        if self.trouble is not None:
+        if self.halted is not None:
             raise NoQuorum(
-                f"this instance is not participating in its cluster: {self.trouble.detail}",
+                f"this instance is not participating in its cluster: {self.halted.detail}",
                 "send the request to another instance, or see docs/how-to/clustering.md",
             )
         if self.replica is None:
-            waiting = ", ".join(self.formation.waiting.for_)
+            waiting = ", ".join(self.bootstrap.waiting.awaited)
             raise NoQuorum(
                 f"the cluster is still forming{f'; waiting for {waiting}' if waiting else ''}",
                 "start the other members, or run `lb cluster bootstrap`",
@@ -549,30 +564,31 @@ class Group:
 
     # --- Between replica and peers ------------------------------------------------------------
 
-    def _claim(self) -> Claim:
+    def _own_claim(self) -> PeerIdentity:
         identity = self.identity
-        is_member = identity is not None and identity.standing is MemberStage.MEMBER
-        return Claim(
-            group=identity.group if identity and is_member else "",
-            member=identity.member if identity and is_member else NOBODY,
+        is_member = identity is not None and identity.stage is MemberStage.MEMBER
+        return PeerIdentity(
+            cluster=identity.cluster if identity and is_member else "",
+            member=identity.member if identity and is_member else NO_MEMBER,
             name=self.name,
             address=self.address,
             version=__version__,
-            build=BUILD,
+            build=BUILD_ID,
             protocol=PROTOCOL,
-            level=LEVEL,
+            level=FEATURE_LEVEL,
         )
 
-    def _admits(self, claim: Claim) -> str:
+    def _peer_rejection_reason(self, claim: PeerIdentity) -> str:
         """Return the reason to reject a peer, or an empty string to admit it."""
-        own = self._claim()
-        if claim.group and own.group and claim.group != own.group:
+        own = self._own_claim()
+        if claim.cluster and own.cluster and claim.cluster != own.cluster:
             return (
-                f"{self.name} belongs to cluster {own.group}, but {claim.name} belongs to cluster "
-                f"{claim.group}: stop the instance that is in the wrong cluster, remove raft/ "
+                f"{self.name} belongs to cluster {own.cluster}, but "
+                f"{claim.name} belongs to cluster "
+                f"{claim.cluster}: stop the instance that is in the wrong cluster, remove raft/ "
                 "from its data_dir, and start it again"
             )
-        if claim.member in self.routed.registry.removed:
+        if claim.member in self.active.registry.removed:
             return (
                 f"{REMOVED} {claim.name} (member ID {claim.member:x}) is no longer in the cluster"
             )
@@ -582,112 +598,118 @@ class Group:
         return self.peers is not None and self.peers.send(to, data)
 
     @property
-    def instances(self) -> int:
+    def connected_instances(self) -> int:
         """The number of connected members plus this instance; 1 if standalone."""
         return 1 + (len(self.peers.connected) if self.peers is not None else 0)
 
-    def _reaches(self, member: int) -> bool:
+    def _is_connected(self, member: int) -> bool:
         return self.peers is not None and member in self.peers.connected
 
-    def _hear(self, frm: int, data: bytes) -> None:
+    def _on_message(self, frm: int, data: bytes) -> None:
         if self.replica is not None:
-            self.replica.hear(frm, data)
+            self.replica.on_message(frm, data)
 
-    def _miss(self, member: int) -> None:
+    def _on_peer_exited(self, member: int) -> None:
         if self.replica is not None:
-            self.replica.miss(member)
+            self.replica.on_peer_exited(member)
 
-    def _meet(self) -> None:
+    def _on_membership_change(self) -> None:
         """Update the peer connections after a possible membership change."""
-        if self.dial():
-            self.others.met.set()
+        if self.update_peer_connections():
+            self.monitor.members_changed.set()
 
-    def dial(self) -> bool:
+    def update_peer_connections(self) -> bool:
         """Maintain connections to all other members. Return False if no members are known yet."""
         if self.peers is None or self.replica is None or not self.replica.registry.members:
             return False
         config = self.config()
         addresses = config.members if config else {}
-        self._dialled = {
-            each.id: next_address(
+        self._peer_addresses = {
+            each.id: choose_peer_address(
                 each.address,
                 addresses.get(each.name, each.address),
-                self._dialled.get(each.id, ""),
-                reached=self._reaches(each.id),
+                self._peer_addresses.get(each.id, ""),
+                reached=self._is_connected(each.id),
             )
             for each in self.replica.registry.members.values()
             if each.id != self.own_id
         }
         names = self.replica.registry.members
-        self.peers.meet({id_: (names[id_].name, at) for id_, at in self._dialled.items()})
+        self.peers.set_members(
+            {id_: (names[id_].name, at) for id_, at in self._peer_addresses.items()}
+        )
         return True
 
-    def _applied(self, news: Sequence[Applied]) -> None:
+    def _on_applied_entries(self, applied: Sequence[AppliedEntry]) -> None:
         """Handle applied entries. Callbacks are deferred, as this runs inside the Ready loop."""
-        self._show()
+        self._update_active_registry()
         if self.leader_tasks is not None:
-            self.leader_tasks.follow(news)
-        self._ring()
-        changed = [each for each in news if each.changed]
+            self.leader_tasks.on_registry_change(applied)
+        self._wake_waiters()
+        changed = [each for each in applied if each.changed]
         if changed:
             # Schedule each callback separately, so that a subscriber that fails cannot prevent
             # workers from being notified.
             for on_applied in self._on_applied:
                 self._loop.call_soon(on_applied, changed)
-            self._loop.call_soon(self._tell, changed)
+            self._loop.call_soon(self._process_changes, changed)
 
-    def _tell(self, changed: Sequence[Applied]) -> None:
+    def _process_changes(self, changed: Sequence[AppliedEntry]) -> None:
         for each in changed:
-            self.others.divergence.note(each)
+            self.monitor.divergence.hash_if_due(each)
             if each.member_change:
-                self._meet()
-                self._see_whether_removed(each)
-        self._changed()
+                self._on_membership_change()
+                self._check_own_removal(each)
+        self._notify_subscribers()
 
-    def _restored(self, _: Registry) -> None:
-        self._show()
-        self.formation.compare_rule()
+    def _on_restored(self, _: Registry) -> None:
+        self._update_active_registry()
+        self.bootstrap.warn_if_election_differs()
         if self.leader_tasks is not None:
-            self.leader_tasks.follow()
-        self._loop.call_soon(self._meet)
-        self._loop.call_soon(self._changed)
+            self.leader_tasks.on_registry_change()
+        self._loop.call_soon(self._on_membership_change)
+        self._loop.call_soon(self._notify_subscribers)
 
-    def _show(self) -> None:
+    def _update_active_registry(self) -> None:
         """Route by the replica's registry, unless the last good registry is newer."""
         if self.replica is None:
-            self.routed.follow(None)
+            self.active.update(None)
         else:
-            self.routed.follow(self.replica.registry, self.replica.reached)
+            self.active.update(self.replica.registry, self.replica.applied_position)
 
-    def _changed(self) -> None:
+    def _notify_subscribers(self) -> None:
         for on_change in self._on_change:
-            on_change(self.routed.registry)
+            on_change(self.active.registry)
 
-    def _looked(self, soft: SoftState) -> None:
+    def _on_role_change(self, soft: SoftState) -> None:
         before, self._leader = self._leader, soft.leader
-        self.leaders.changed(before, soft.leader)
-        self._ring()
+        self.leader_logger.on_leader_change(before, soft.leader)
+        self._wake_waiters()
 
-    def _halted(self, why: str, hint: str) -> None:
-        self._leader = NOBODY
-        self._give_up("stopped-apply", f"{why}; {hint}")
+    def _on_halted(self, reason: str, hint: str) -> None:
+        self._leader = NO_MEMBER
+        self._stop_participating("stopped-apply", f"{reason}; {hint}")
 
-    def _see_whether_removed(self, applied: Applied) -> None:
+    def _check_own_removal(self, applied: AppliedEntry) -> None:
         if self.replica is not None and self.replica.id in applied.registry.removed:
-            self.note_removed()
+            self.on_removed()
 
-    def note_removed(self) -> None:
+    def on_removed(self) -> None:
         """Report that this member was removed from the cluster, and stop its replica."""
-        if self.trouble is None:
+        if self.halted is None:
             what = "member.json" if self._has_store else "raft/"
             hint = f"stop this instance; to rejoin, remove {what} from its data_dir"
-            self._give_up("removed", f"this instance was removed from the cluster; {hint}")
-            self._leader = NOBODY
-            self._leaving = self._loop.create_task(self.end_replica())
+            self._stop_participating(
+                "removed", f"this instance was removed from the cluster; {hint}"
+            )
+            self._leader = NO_MEMBER
+            self._leaving = self._loop.create_task(self.stop_replica())
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def ask_all(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
+    async def call_all_members(
+        self, method: str, params: Plain, seconds: float
+    ) -> Mapping[str, Plain]:
         """
         Call `method` on all other members concurrently, with a timeout of `seconds`.
 
@@ -697,17 +719,17 @@ class Group:
             return {}
         peers = self.peers
 
-        async def ask(member: int) -> Plain:
+        async def call(member: int) -> Plain:
             try:
                 return await peers.call(member, method, params, seconds)
             except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
                 return {"error": error.message}
 
-        others = [each for each in self.routed.registry.members.values() if each.id != self.own_id]
-        answers = await asyncio.gather(*(ask(each.id) for each in others))
-        return {each.name: said for each, said in zip(others, answers, strict=True)}
+        others = [each for each in self.active.registry.members.values() if each.id != self.own_id]
+        replies = await asyncio.gather(*(call(each.id) for each in others))
+        return {each.name: reply for each, reply in zip(others, replies, strict=True)}
 
 
-def _store_of(config: GroupConfig | None) -> tuple[Any, ...]:
+def _store_settings(config: GroupConfig | None) -> tuple[Any, ...]:
     """Return the store's URL and credentials, for detecting a change on reload."""
     return (config.store, config.store_password, config.store_tls) if config else (None, "", None)

@@ -17,64 +17,70 @@ from enum import Enum
 from pathlib import Path
 
 from lb.cluster.state_machine import StateMachine, decode_state, encode_state
-from lb.errors import AccordError, StartError, reason_of
-from lb.raft.messages import NOBODY, ConfState, HardState, Persist, SnapMeta, Snapshot
+from lb.errors import AccordError, StartError, error_reason
+from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import Registry
-from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+from lb.storage.atomic_file import (
+    CorruptFileError,
+    Disk,
+    NotDurableError,
+    decode_checksummed,
+    encode_checksummed,
+)
 from lb.storage.filesystem import FileSystem, RealFileSystem
-from lb.storage.log_store import Sizes, Storage
+from lb.storage.log_store import LogStore, PreallocSizes
 from lb.storage.recovery import (
-    CONDEMNED_FILE,
     LOG_DIRECTORY,
-    Recovered,
+    SYNC_FAILURE_FILE,
+    RecoveredState,
     read_log,
     segment_files,
 )
-from lb.storage.snapshot_file import snapshot_position
-from lb.storage.wal import DamagedLog, Identity
+from lb.storage.snapshot_file import parse_snapshot_name
+from lb.storage.wal import CorruptLog, LogIdentity
 
 log = logging.getLogger(__name__)
 
-SEAT_FILE = "member.json"
-SEAT_FORMAT = 1
-GROUP_BYTES = 16
-MEMBERS_MAX = 1 << 53  # Keeps IDs exact in JSON parsers that use doubles.
-SIZES = Sizes(segment=4 << 20, reserve=16 << 20)
+IDENTITY_FILE = "member.json"
+IDENTITY_FORMAT = 1
+CLUSTER_ID_BYTES = 16
+MEMBER_ID_MAX = 1 << 53  # Keeps IDs exact in JSON parsers that use doubles.
+SIZES = PreallocSizes(segment=4 << 20, reserve=16 << 20)
 
-FIRST = (1, 1)  # Index and term of a new cluster's initial snapshot.
+INITIAL_POSITION = (1, 1)  # Index and term of a new cluster's initial snapshot.
 
 
 class MemberStage(Enum):
     """An instance's progress towards membership."""
 
     JOINING = "joining"  # The ID is chosen, but no log exists yet.
-    FOUNDING = "founding"  # The log is being created, and no peer knows of the cluster yet.
+    BOOTSTRAPPING = "founding"  # The log is being created, and no peer knows of the cluster yet.
     MEMBER = "member"
 
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
     """
-    A cluster ID and member ID. `group` is empty until the cluster is known.
+    A cluster ID and member ID. `cluster` is empty until the cluster is known.
 
-    `stopped`, if set, explains why the member must not resume its log and how to fix that. It is
-    ignored in comparisons.
+    `halt_reason`, if set, explains why the member must not resume its log and how to fix that. It
+    is ignored in comparisons.
     """
 
-    group: str
+    cluster: str
     member: int
-    standing: MemberStage
-    stopped: str = field(default="", compare=False)
+    stage: MemberStage
+    halt_reason: str = field(default="", compare=False)
 
 
-def new_group() -> str:
+def new_cluster_id() -> str:
     """Return a random cluster ID."""
-    return secrets.token_hex(GROUP_BYTES)
+    return secrets.token_hex(CLUSTER_ID_BYTES)
 
 
-def new_member() -> int:
+def new_member_id() -> int:
     """Return a random, non-zero member ID."""
-    return secrets.randbelow(MEMBERS_MAX - 1) + 1
+    return secrets.randbelow(MEMBER_ID_MAX - 1) + 1
 
 
 class IdentityFiles:
@@ -83,9 +89,9 @@ class IdentityFiles:
     def __init__(
         self, data_dir: str | Path, files: FileSystem | None = None, disk: Disk | None = None
     ) -> None:
-        self._folder = Path(data_dir).absolute()
-        self._path = self._folder / SEAT_FILE
-        self.log_path = str(self._folder / LOG_DIRECTORY)
+        self._directory = Path(data_dir).absolute()
+        self._path = self._directory / IDENTITY_FILE
+        self.log_path = str(self._directory / LOG_DIRECTORY)
         self._files = files or RealFileSystem()
         self._disk = disk or Disk()
 
@@ -94,7 +100,7 @@ class IdentityFiles:
         """Whether any log data exists. Reserved space and copies do not count."""
         names = self._files.list_directory(self.log_path)
         return bool(segment_files(names)) or any(
-            name == CONDEMNED_FILE or snapshot_position(name) for name in names
+            name == SYNC_FAILURE_FILE or parse_snapshot_name(name) for name in names
         )
 
     def read(self) -> MemberIdentity | None:
@@ -103,12 +109,12 @@ class IdentityFiles:
             data = self._disk.read(self._path)
             if data is None:
                 return None
-            _, body = unseal(data)
-            standing, stopped = MemberStage(body["standing"]), str(body["stopped"])
-            return MemberIdentity(body["group"], body["member"], standing, stopped)
-        except (OSError, DamagedError, KeyError, TypeError, ValueError) as error:
+            _, body = decode_checksummed(data)
+            stage, stopped = MemberStage(body["standing"]), str(body["stopped"])
+            return MemberIdentity(body["group"], body["member"], stage, stopped)
+        except (OSError, CorruptFileError, KeyError, TypeError, ValueError) as error:
             raise StartError(
-                f"cannot load {self._path}: {reason_of(error)}",
+                f"cannot load {self._path}: {error_reason(error)}",
                 f"remove that file and {self.log_path}; this instance then rejoins with a new "
                 "member ID",
             ) from error
@@ -116,60 +122,61 @@ class IdentityFiles:
     def write(self, identity: MemberIdentity) -> None:
         """Store the identity durably, or raise StartError."""
         body = {
-            "group": identity.group,
+            "group": identity.cluster,
             "member": identity.member,
-            "standing": identity.standing.value,
-            "stopped": identity.stopped,
+            "standing": identity.stage.value,
+            "stopped": identity.halt_reason,
         }
         try:
-            self._disk.replace(self._path, seal(SEAT_FORMAT, body))
-        except (OSError, UnsettledError) as error:
+            self._disk.replace(self._path, encode_checksummed(IDENTITY_FORMAT, body))
+        except (OSError, NotDurableError) as error:
             raise StartError(
-                f"cannot write {self._path}: {reason_of(error)}",
+                f"cannot write {self._path}: {error_reason(error)}",
                 "check that node.data_dir is writable and on a working disk with free space",
             ) from error
 
-    def stop(self, identity: MemberIdentity, why: str) -> MemberIdentity:
+    def record_halt(self, identity: MemberIdentity, reason: str) -> MemberIdentity:
         """Record that this member must not resume. A write error is only logged."""
-        identity = replace(identity, stopped=why)
+        identity = replace(identity, halt_reason=reason)
         try:
             self.write(identity)
         except StartError as error:
             log.error(
                 "cannot record on disk that this member has halted, so after a restart it"
                 " will try to take part in the cluster again: %s",
-                error.brief,
+                error.summary,
             )
         return identity
 
-    def of_log(self) -> MemberIdentity:
+    def recover_from_log(self) -> MemberIdentity:
         """Recreate a missing `member.json` from the identity stored in the log."""
-        identity = _identity_of(read_log(self._files, self.log_path).recovered.identity)
+        identity = _to_member_identity(read_log(self._files, self.log_path).recovered.identity)
         self.write(identity)
         return identity
 
-    def open(self, identity: MemberIdentity) -> tuple[Storage, Recovered]:
+    def open_log(self, identity: MemberIdentity) -> tuple[LogStore, RecoveredState]:
         """
         Open the member's existing log.
 
         Raises:
-            NoLogError, StartError: See `Storage.open`.
-            DamagedLog: The log is damaged, or was copied from another member.
+            NoLogError, StartError: See `LogStore.open`.
+            CorruptLog: The log is damaged, or was copied from another member.
         """
-        storage, recovered = Storage.open(self._files, self.log_path, SIZES)
-        ours = _identity_of(recovered.identity)
-        if ours != identity:
+        storage, recovered = LogStore.open(self._files, self.log_path, SIZES)
+        stored = _to_member_identity(recovered.identity)
+        if stored != identity:
             storage.close()
-            raise DamagedLog(
+            raise CorruptLog(
                 self.log_path,
                 0,
-                f"the Raft log belongs to member {ours.member:x} of cluster {ours.group}, but "
+                f"the Raft log belongs to member {stored.member:x} of "
+                f"cluster {stored.cluster}, but "
                 f"{self._path} identifies this instance as member {identity.member:x} of cluster "
-                f"{identity.group}",
+                f"{identity.cluster}",
             )
         return storage, recovered
 
-    def salvage(self) -> Registry | None:
+    def salvage_registry(self) -> Registry | None:
         """
         Rebuild the registry from a log that must not be resumed. Return None if it is unreadable.
 
@@ -177,7 +184,7 @@ class IdentityFiles:
         member is the only voter, later entries are applied too, whether acknowledged or not.
         """
         try:
-            recovered = read_log(self._files, self.log_path, condemned=True).recovered
+            recovered = read_log(self._files, self.log_path, ignore_sync_failure=True).recovered
             if recovered.data is None:
                 return None
             machine = StateMachine(decode_state(recovered.data))
@@ -189,75 +196,75 @@ class IdentityFiles:
                 ):
                     machine.apply(entry)
         except (OSError, AccordError) as error:
-            log.warning("cannot recover any data from %s: %s", self.log_path, reason_of(error))
+            log.warning("cannot recover any data from %s: %s", self.log_path, error_reason(error))
             return None
         return machine.registry
 
-    def found(self, group: str, registry: Registry, member: int) -> MemberIdentity:
+    def create_bootstrap_log(self, cluster: str, registry: Registry, member: int) -> MemberIdentity:
         """
         Create the log of a new single-member cluster whose state is `registry`.
 
         The log starts with a snapshot, so that every member that joins later receives a snapshot
         that includes the membership.
         """
-        identity = MemberIdentity(group, member, MemberStage.FOUNDING)
+        identity = MemberIdentity(cluster, member, MemberStage.BOOTSTRAPPING)
         self.write(identity)
-        index, term = FIRST
+        index, term = INITIAL_POSITION
         meta = SnapMeta(index, term, ConfState(frozenset({member})))
-        hard = HardState(term, NOBODY, index)
-        with closing(self._create(identity, ConfState(frozenset({member})))) as storage:
+        hard = HardState(term, NO_MEMBER, index)
+        with closing(self._create_storage(identity, ConfState(frozenset({member})))) as storage:
             storage.put_snapshot(Snapshot(meta, encode_state(registry)))
-            storage.write([Persist(1, hard, (), meta, True, ())])
-        identity = replace(identity, standing=MemberStage.MEMBER)
+            storage.write([PersistRequest(1, hard, (), meta, True, ())])
+        identity = replace(identity, stage=MemberStage.MEMBER)
         self.write(identity)
         return identity
 
-    def join(self, identity: MemberIdentity) -> MemberIdentity:
+    def create_empty_log(self, identity: MemberIdentity) -> MemberIdentity:
         """Create the empty log of a newly added member. The leader replicates the contents."""
-        self._create(identity, ConfState()).close()
-        identity = replace(identity, standing=MemberStage.MEMBER)
+        self._create_storage(identity, ConfState()).close()
+        identity = replace(identity, stage=MemberStage.MEMBER)
         self.write(identity)
         return identity
 
-    def settle(self, identity: MemberIdentity) -> None:
+    def switch_to_store(self, identity: MemberIdentity) -> None:
         """Store the identity for an external store, and move any embedded log aside."""
         self.write(identity)
         if self.has_log:
             log.info(
                 "the cluster state is now in an external store, so this instance's Raft log was "
                 "moved to %s",
-                self.set_aside("moved"),
+                self.move_log_aside("moved"),
             )
 
-    def set_aside(self, why: str) -> str:
+    def move_log_aside(self, suffix: str) -> str:
         """Rename the log directory with the suffix `.{why}-N`, and return its new path."""
         for number in range(1, 1000):
-            aside = f"{self.log_path}.{why}-{number}"
-            if not self._files.exists(aside):
-                self._files.rename(self.log_path, aside)
-                self._files.sync_directory(str(self._folder))
-                return aside
+            backup_path = f"{self.log_path}.{suffix}-{number}"
+            if not self._files.exists(backup_path):
+                self._files.rename(self.log_path, backup_path)
+                self._files.sync_directory(str(self._directory))
+                return backup_path
         raise StartError(
             f"there are too many old Raft log directories next to {self.log_path}",
             "remove the old directories",
         )
 
-    def put_back(self, aside: str, identity: MemberIdentity) -> None:
-        """Undo `set_aside`, discarding any log that was created since."""
-        self.discard_unfinished()
-        self._files.rename(aside, self.log_path)
-        self._files.sync_directory(str(self._folder))
+    def restore_moved_log(self, backup_path: str, identity: MemberIdentity) -> None:
+        """Undo `move_log_aside`, discarding any log that was created since."""
+        self.discard_unfinished_log()
+        self._files.rename(backup_path, self.log_path)
+        self._files.sync_directory(str(self._directory))
         self.write(identity)
 
-    def discard_unfinished(self) -> None:
+    def discard_unfinished_log(self) -> None:
         """Delete a log whose creation was interrupted. Nothing in it was ever acknowledged."""
         for name in self._files.list_directory(self.log_path):
             self._files.unlink(f"{self.log_path}/{name}")
 
-    def _create(self, identity: MemberIdentity, conf: ConfState) -> Storage:
-        of_log = Identity(bytes.fromhex(identity.group), identity.member)
-        return Storage.create(self._files, self.log_path, of_log, conf, SIZES)
+    def _create_storage(self, identity: MemberIdentity, conf: ConfState) -> LogStore:
+        log_identity = LogIdentity(bytes.fromhex(identity.cluster), identity.member)
+        return LogStore.create(self._files, self.log_path, log_identity, conf, SIZES)
 
 
-def _identity_of(identity: Identity) -> MemberIdentity:
-    return MemberIdentity(identity.group.hex(), identity.member, MemberStage.MEMBER)
+def _to_member_identity(identity: LogIdentity) -> MemberIdentity:
+    return MemberIdentity(identity.cluster.hex(), identity.member, MemberStage.MEMBER)

@@ -13,26 +13,29 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
-from lb.cluster.member import Group
-from lb.cluster.proposals import RefusedError, refuse
-from lb.cluster.replay import Replay
-from lb.cluster.store_bootstrap import for_store
-from lb.cluster.stores.factory import journal_of
+from lb.cluster.member import ClusterMember
+from lb.cluster.proposals import RefusedError, raise_if_refused
+from lb.cluster.replay import JournalState
+from lb.cluster.store_bootstrap import registry_for_store
+from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.cluster import Group as GroupConfig
-from lb.config.store import store_place
+from lb.config.cluster import Cluster as GroupConfig
+from lb.config.store import parse_store_url
 from lb.errors import AccordError
-from lb.registry import By, MoveRegistry, Registry
+from lb.registry import Actor, MigrateRegistry, Registry
 
-OWN_LOGS = "members"  # The migration target that stands for the embedded log.
+EMBEDDED_LOG = "members"  # The migration target that stands for the embedded log.
 
 
-async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str, Any]:
+async def migrate_registry(
+    cluster: ClusterMember, to: str, by: Actor, password: str = ""
+) -> dict[str, Any]:
     """
     Block writes in the current log and copy the registry to its new location.
 
     Args:
-        to: A store URL; `OWN_LOGS`, which only blocks writes; or an empty string, which undoes a
+        to: A store URL; `EMBEDDED_LOG`, which only blocks writes; or an empty string, which undoes
+            a
             migration unless an instance has already switched to the destination store.
         password: The password for the destination store.
 
@@ -40,52 +43,54 @@ async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str
         RefusedError: The destination is invalid, unusable or in use, or another migration is
             pending.
     """
-    config, moved = group.config(), group.member().registry.moved
-    if to == (OWN_LOGS if config is None or config.store is None else config.store):
+    config, moved = cluster.config(), cluster.require_replica().registry.moved
+    if to == (EMBEDDED_LOG if config is None or config.store is None else config.store):
         raise RefusedError("conflict", f"the cluster state is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
         hint = "run `lb store migrate --undo` first"
         raise RefusedError("conflict", f"the cluster state was migrated to {moved}", hint)
-    if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
-        return await _stop_writing(group, to, by)
-    place = to or moved
+    if to == EMBEDDED_LOG or (not to and moved in ("", EMBEDDED_LOG)):
+        return await _commit_new_location(cluster, to, by)
+    url = to or moved
     try:
-        target = target_of(config, place, password)
+        target = destination_config(config, url, password)
     except PydanticCustomError as error:
         hint = str((error.context or {}).get("hint", ""))
         raise RefusedError("bad-request", error.message(), hint) from None
-    journal = await asyncio.to_thread(journal_of, target)
+    journal = await asyncio.to_thread(create_journal, target)
     try:
         await journal.open()
-        version = await _require_unused(journal, group.registry, undo=not to)
-        said = await _stop_writing(group, to, by)
-        return said | (await _copy(group, journal, version, by) if to else {})
+        version = await _require_unused(journal, cluster.registry, undo=not to)
+        result = await _commit_new_location(cluster, to, by)
+        return result | (await _copy_to_store(cluster, journal, version, by) if to else {})
     except StoreError as error:
         raise RefusedError("conflict", error.message, error.hint) from error
     finally:
         await journal.close()
 
 
-def target_of(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
+def destination_config(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
     """
     Return the settings for connecting to the destination store.
 
     The current store's password is reused only for the same user on the same servers.
     """
-    there = store_place(url)
+    destination = parse_store_url(url)
     if config is None:
         return GroupConfig(listen="127.0.0.1:1", store=url, store_password=password)
     if config.store is not None and not password:
-        here = store_place(config.store)
-        if (here.kind, here.user) == (there.kind, there.user) and {*there.servers} <= {
-            *here.servers
-        }:
+        current = parse_store_url(config.store)
+        if (current.kind, current.user) == (destination.kind, destination.user) and {
+            *destination.servers
+        } <= {*current.servers}:
             password = config.store_password
     return config.model_copy(update={"store": url, "store_password": password})
 
 
-async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[str, Any]:
-    copied = Replay(for_store(group.registry, group.wall())).frozen()
+async def _copy_to_store(
+    cluster: ClusterMember, journal: Journal, version: int, by: Actor
+) -> dict[str, Any]:
+    copied = JournalState(registry_for_store(cluster.registry, cluster.wall())).snapshot()
     try:
         if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
             raise StoreError(
@@ -93,7 +98,7 @@ async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[st
                 "choose a different path in the store",
             )
     except AccordError:
-        await _stop_writing(group, "", by)
+        await _commit_new_location(cluster, "", by)
         raise
     return {"revision_there": copied.registry.revision}
 
@@ -108,8 +113,8 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
     saved = await journal.snapshot()
     if saved is None:
         return 0
-    replay = await asyncio.to_thread(Replay.decode, saved.position, saved.data)
-    if replay.registry.id != registry.id or await journal.newest():
+    replay = await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
+    if replay.registry.id != registry.id or await journal.last_position():
         if undo:
             raise StoreError(
                 f"cannot undo the migration: an instance has already switched to {registry.moved}",
@@ -124,8 +129,8 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
     return saved.version
 
 
-async def _stop_writing(group: Group, to: str, by: By) -> dict[str, Any]:
+async def _commit_new_location(cluster: ClusterMember, to: str, by: Actor) -> dict[str, Any]:
     """Commit the registry's new location, which blocks writes. An empty `to` unblocks them."""
-    reply = await group.propose(MoveRegistry(by=by, at=group.wall(), to=to))
-    refuse(reply)
+    reply = await cluster.propose(MigrateRegistry(by=by, at=cluster.wall(), to=to))
+    raise_if_refused(reply)
     return {"to": to, "revision": reply.revision}

@@ -13,114 +13,122 @@ from collections import defaultdict
 from enum import Enum
 from typing import TypeVar
 
-from lb.cluster.state_machine import Applied
-from lb.raft.messages import CallOutcome, Entry, Failed, Placed
+from lb.cluster.state_machine import AppliedEntry
+from lb.raft.messages import CallOutcome, Entry, FailedCall, ProposalPosition
 
 CTX_BYTES = 8
 
 
-class End(Enum):
+class AttemptOutcome(Enum):
     """The outcome of an attempt that produced no reply."""
 
-    NOT_DONE = "it is certain that nothing was done"
+    NOT_APPLIED = "it is certain that nothing was done"
     UNKNOWN = "it may have been done"
 
 
-Answer = asyncio.Future[Applied | End]
+ProposalFuture = asyncio.Future[AppliedEntry | AttemptOutcome]
 T = TypeVar("T")
 
 
-def settle(answer: asyncio.Future[T] | None, result: T) -> None:
+def resolve_if_pending(future: asyncio.Future[T] | None, result: T) -> None:
     """Resolve the future if there is one and it is still pending."""
-    if answer is not None and not answer.done():
-        answer.set_result(result)
+    if future is not None and not future.done():
+        future.set_result(result)
 
 
 class PendingProposals:
     """The attempts submitted to the consensus core, keyed by request context (`ctx`)."""
 
     def __init__(self) -> None:
-        self._number = 0
-        self._unplaced: dict[bytes, Answer] = {}
+        self._last_ctx = 0
+        self._unassigned: dict[bytes, ProposalFuture] = {}
         # Keyed by log index; each tuple starts with the proposal's term.
-        self._placed: dict[int, list[tuple[int, Answer]]] = defaultdict(list)
-        self._places: dict[bytes, int] = {}
-        self._reads: dict[bytes, asyncio.Future[End | None]] = {}
+        self._by_index: dict[int, list[tuple[int, ProposalFuture]]] = defaultdict(list)
+        self._index_by_ctx: dict[bytes, int] = {}
+        self._reads: dict[bytes, asyncio.Future[AttemptOutcome | None]] = {}
 
     def __len__(self) -> int:
-        return len(self._unplaced) + len(self._placed) + len(self._reads)
+        return len(self._unassigned) + len(self._by_index) + len(self._reads)
 
     def new_ctx(self) -> bytes:
         """Return a unique request context."""
-        self._number += 1
-        return self._number.to_bytes(CTX_BYTES, "big")
+        self._last_ctx += 1
+        return self._last_ctx.to_bytes(CTX_BYTES, "big")
 
-    def proposed(self, ctx: bytes) -> Answer:
+    def add_proposal(self, ctx: bytes) -> ProposalFuture:
         """Register a proposal before it is submitted, and return the future for its outcome."""
-        answer: Answer = asyncio.get_running_loop().create_future()
-        self._unplaced[ctx] = answer
-        return answer
+        future: ProposalFuture = asyncio.get_running_loop().create_future()
+        self._unassigned[ctx] = future
+        return future
 
-    def asked(self, ctx: bytes) -> asyncio.Future[End | None]:
+    def add_read(self, ctx: bytes) -> asyncio.Future[AttemptOutcome | None]:
         """Register a read. Its future resolves to None once the read may be served."""
-        answer: asyncio.Future[End | None] = asyncio.get_running_loop().create_future()
-        self._reads[ctx] = answer
-        return answer
+        future: asyncio.Future[AttemptOutcome | None] = asyncio.get_running_loop().create_future()
+        self._reads[ctx] = future
+        return future
 
-    def forget(self, ctx: bytes) -> None:
+    def discard(self, ctx: bytes) -> None:
         """Stop tracking a request whose caller is no longer waiting."""
-        self._unplaced.pop(ctx, None)
+        self._unassigned.pop(ctx, None)
         self._reads.pop(ctx, None)
-        place = self._places.pop(ctx, None)
-        if place in self._placed:
-            self._placed[place] = [each for each in self._placed[place] if not each[1].done()]
-            if not self._placed[place]:
-                del self._placed[place]
+        log_index = self._index_by_ctx.pop(ctx, None)
+        if log_index in self._by_index:
+            self._by_index[log_index] = [
+                each for each in self._by_index[log_index] if not each[1].done()
+            ]
+            if not self._by_index[log_index]:
+                del self._by_index[log_index]
 
-    def place(self, placed: Placed, applied: int) -> None:
+    def record_position(self, placed: ProposalPosition, applied: int) -> None:
         """
         Record a proposal's index and term, which may arrive after the entry was applied.
 
         `applied` is the current applied index.
         """
-        answer = self._unplaced.pop(placed.ctx, None)
-        if answer is None or answer.done():
+        future = self._unassigned.pop(placed.ctx, None)
+        if future is None or future.done():
             return
         if placed.index <= applied:
             # The entry was applied before it was matched to this proposal, so its reply is lost.
-            answer.set_result(End.UNKNOWN)
+            future.set_result(AttemptOutcome.UNKNOWN)
         else:
-            self._placed[placed.index].append((placed.term, answer))
-            self._places[placed.ctx] = placed.index
+            self._by_index[placed.index].append((placed.term, future))
+            self._index_by_ctx[placed.ctx] = placed.index
 
-    def applied(self, entry: Entry, applied: Applied) -> None:
+    def on_applied(self, entry: Entry, applied: AppliedEntry) -> None:
         """Resolve the proposals that were waiting on this entry's index."""
-        for term, answer in self._placed.pop(entry.index, ()):
-            settle(answer, applied if term == entry.term else End.NOT_DONE)
+        for term, future in self._by_index.pop(entry.index, ()):
+            resolve_if_pending(
+                future, applied if term == entry.term else AttemptOutcome.NOT_APPLIED
+            )
 
-    def skipped(self, index: int) -> None:
+    def on_snapshot_installed(self, index: int) -> None:
         """Resolve proposals up to `index` as unknown, because a snapshot replaced their entries."""
-        for place in [place for place in self._placed if place <= index]:
-            for _, answer in self._placed.pop(place):
-                settle(answer, End.UNKNOWN)
+        for log_index in [log_index for log_index in self._by_index if log_index <= index]:
+            for _, future in self._by_index.pop(log_index):
+                resolve_if_pending(future, AttemptOutcome.UNKNOWN)
 
-    def answer_read(self, ctx: bytes) -> None:
+    def complete_read(self, ctx: bytes) -> None:
         """Allow a pending read to be served."""
-        settle(self._reads.pop(ctx, None), None)
+        resolve_if_pending(self._reads.pop(ctx, None), None)
 
-    def fail(self, failed: Failed) -> None:
+    def fail_call(self, failed: FailedCall) -> None:
         """Resolve a request that the core dropped. Proposals that have an index stay pending."""
-        end = End.NOT_DONE if failed.outcome is CallOutcome.NOT_DONE else End.UNKNOWN
-        settle(self._unplaced.pop(failed.ctx, None), end)
-        settle(self._reads.pop(failed.ctx, None), End.NOT_DONE)
+        outcome = (
+            AttemptOutcome.NOT_APPLIED
+            if failed.outcome is CallOutcome.NOT_APPLIED
+            else AttemptOutcome.UNKNOWN
+        )
+        resolve_if_pending(self._unassigned.pop(failed.ctx, None), outcome)
+        resolve_if_pending(self._reads.pop(failed.ctx, None), AttemptOutcome.NOT_APPLIED)
 
-    def end(self) -> None:
+    def fail_all(self) -> None:
         """Resolve all pending requests, because the member is stopping."""
-        placed = [answer for answers in self._placed.values() for _, answer in answers]
-        for answer in (*self._unplaced.values(), *placed):
-            settle(answer, End.UNKNOWN)
+        placed = [future for futures in self._by_index.values() for _, future in futures]
+        for future in (*self._unassigned.values(), *placed):
+            resolve_if_pending(future, AttemptOutcome.UNKNOWN)
         for read in self._reads.values():
-            settle(read, End.NOT_DONE)
-        self._unplaced.clear()
-        self._placed.clear()
+            resolve_if_pending(read, AttemptOutcome.NOT_APPLIED)
+        self._unassigned.clear()
+        self._by_index.clear()
         self._reads.clear()

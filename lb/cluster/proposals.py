@@ -1,5 +1,5 @@
 """
-The `Store` interface through which the control plane commits commands, and its errors.
+The `RegistryStore` interface through which the control plane commits commands, and its errors.
 
 `group.Group` is the only implementation. It delegates to a `journal_replica.AnyReplica`.
 """
@@ -16,12 +16,12 @@ OnChange = Callable[[Registry], None]
 
 # The values that members report for a disk that hangs or has no free space. They are part of the
 # peer protocol and must not change; `describe_disk` provides the wording for operators.
-DISK_SILENT, DISK_FULL = "does not answer", "is full"
+DISK_HUNG, DISK_FULL = "does not answer", "is full"
 
 
-def describe_disk(trouble: str) -> str:
+def describe_disk(problem: str) -> str:
     """Return the words that follow "the disk" in a message about a reported disk state."""
-    return "is not responding" if trouble == DISK_SILENT else trouble
+    return "is not responding" if problem == DISK_HUNG else problem
 
 
 class NoQuorum(OperatorError):  # noqa: N818  # Named after the familiar term.
@@ -38,7 +38,7 @@ class UnknownOutcome(OperatorError):  # noqa: N818
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
-def unknown_outcome() -> UnknownOutcome:
+def unknown_outcome_error() -> UnknownOutcome:
     """Return the error for a write that was sent but never confirmed."""
     return UnknownOutcome(
         "the write was sent, but it is unknown whether the cluster committed it",
@@ -67,7 +67,7 @@ class RefusedError(OperatorError):
 PROPOSAL_ERRORS: Final = (NoQuorum, NotStored, UnknownOutcome, RefusedError)
 
 
-def require_fits(size: int, bytes_max: int, where: str) -> None:
+def check_entry_size(size: int, bytes_max: int, where: str) -> None:
     """Raise RefusedError if `size` bytes exceed the entry limit of the log or store `where`."""
     if size > bytes_max:
         raise RefusedError(
@@ -78,14 +78,14 @@ def require_fits(size: int, bytes_max: int, where: str) -> None:
         )
 
 
-def refuse(reply: Reply) -> None:
+def raise_if_refused(reply: Reply) -> None:
     """Raise RefusedError if the registry rejected the command."""
     if reply.refusal is not None:
         refusal = reply.refusal
         raise RefusedError(refusal.code.value, refusal.detail, refusal.hint)
 
 
-class Store(Protocol):
+class RegistryStore(Protocol):
     """Read access to the local registry, and the only way to change it."""
 
     @property

@@ -1,9 +1,10 @@
 """
 A replica with an embedded log: connects the consensus core to the disk, clock and network.
 
-Everything runs on one event loop: incoming messages first, then any tick that is due (`Pace`), then
-the core's output (`driver`). Disk writes run in the storage thread. An inconsistent core or an
-unsupported entry halts only this replica; traffic is still routed by the last applied registry.
+Everything runs on one event loop: incoming messages first, then any tick that is due
+(`TickScheduler`), then the core's output (`driver`). Disk writes run in the storage thread. An
+inconsistent core or an unsupported entry halts only this replica; traffic is still routed by the
+last applied registry.
 
 Membership changes and other leader duties are in `leader_tasks`. Startup is in `group`.
 """
@@ -20,20 +21,20 @@ from functools import partial
 from time import monotonic
 
 from lb.cluster import driver
-from lb.cluster.driver import Pace, calm, pause_after
-from lb.cluster.last_known_good import Place
-from lb.cluster.pending import End, PendingProposals, settle
+from lb.cluster.driver import TickScheduler, batching_delay, can_batch_ticks
+from lb.cluster.last_known_good import LogPosition
+from lb.cluster.pending import AttemptOutcome, PendingProposals, resolve_if_pending
 from lb.cluster.proposals import (
     DISK_FULL,
-    DISK_SILENT,
+    DISK_HUNG,
     NoQuorum,
     NotStored,
-    require_fits,
-    unknown_outcome,
+    check_entry_size,
+    unknown_outcome_error,
 )
-from lb.cluster.snapshots import Snapshots
+from lb.cluster.snapshots import Snapshotter
 from lb.cluster.state_machine import (
-    Applied,
+    AppliedEntry,
     BadStateError,
     CannotApplyError,
     StateMachine,
@@ -44,16 +45,16 @@ from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.log import MemoryLog
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
-    NOBODY,
-    Deferred,
-    Dropped,
+    NO_MEMBER,
     Entry,
-    Failed,
+    FailedCall,
+    LeaderChanging,
     Message,
     MessageType,
     NotLeader,
-    Persist,
-    Placed,
+    PersistRequest,
+    ProposalDropped,
+    ProposalPosition,
     ReadState,
     Role,
     Snapshot,
@@ -63,64 +64,66 @@ from lb.raft.messages import (
 from lb.raft.node import Config, Node
 from lb.registry import Command, Registry, Reply
 from lb.registry.codec import encode_command
-from lb.storage.log_store import Storage
-from lb.storage.recovery import Recovered
-from lb.storage.storage_thread import StorageThread, Synced
+from lb.storage.log_store import LogStore
+from lb.storage.recovery import RecoveredState
+from lb.storage.storage_thread import StorageThread, SyncResult
 
 log = logging.getLogger(__name__)
 
-TICK = 0.02  # Seconds.
+TICK_S = 0.02  # Seconds.
 ELECTION_TICKS = 50  # The randomized election timeout is one to two seconds.
 HEARTBEAT_TICKS = 5
-ELECTION_SECONDS = TICK * ELECTION_TICKS
+ELECTION_TIMEOUT_S = TICK_S * ELECTION_TICKS
 # A follower that heard from its leader within this many ticks may sleep for two heartbeats.
-CALM_TICKS = ELECTION_TICKS - 2 * HEARTBEAT_TICKS
+RECENT_CONTACT_TICKS = ELECTION_TICKS - 2 * HEARTBEAT_TICKS
 
-ANSWER_SECONDS_MAX = 4.5  # Timeout of a proposal or read; callers are promised a response in 5 s.
-AGAIN_SECONDS = 0.05  # Delay between retries, unless the leader changes sooner.
+REQUEST_TIMEOUT_S = 4.5  # Timeout of a proposal or read; callers are promised a response in 5 s.
+RETRY_DELAY_S = 0.05  # Delay between retries, unless the leader changes sooner.
 INBOX_MAX = 8192  # Further messages are dropped, which the protocol tolerates like packet loss.
-WAITING_MAX = 4096
-NO_ROOM_AGAIN = 1.0  # Seconds before retrying a snapshot install that ran out of disk space.
+PENDING_MAX = 4096
+DISK_FULL_RETRY_S = 1.0  # Seconds before retrying a snapshot install that ran out of disk space.
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class ReplicaCallbacks:
     """
     The callbacks through which a replica uses the network and reports events.
 
     Attributes:
         send: Sends an encoded message to a member ID. Returns False if it cannot.
-        reaches: Returns whether a member is connected.
-        applied: Receives applied entries, in order.
-        restored: Receives a registry that was restored from a snapshot.
-        looked: Receives each change of role or leader.
-        halted: Receives the reason and a hint when the replica halts.
+        is_connected: Returns whether a member is connected.
+        on_applied: Receives applied entries, in order.
+        on_restored: Receives a registry that was restored from a snapshot.
+        on_role_change: Receives each change of role or leader.
+        on_halted: Receives the reason and a hint when the replica halts.
     """
 
     send: Callable[[int, bytes], bool]
-    reaches: Callable[[int], bool]
-    applied: Callable[[Sequence[Applied]], None]
-    restored: Callable[[Registry], None]
-    looked: Callable[[SoftState], None]
-    halted: Callable[[str, str], None]
+    is_connected: Callable[[int], bool]
+    on_applied: Callable[[Sequence[AppliedEntry]], None]
+    on_restored: Callable[[Registry], None]
+    on_role_change: Callable[[SoftState], None]
+    on_halted: Callable[[str, str], None]
 
 
-class Replica:
+class RaftReplica:
     """One member of a cluster with an embedded log. It runs from `start` until `close`."""
 
-    own_log = True  # The log is embedded: members vote and have a match index.
-    complaint = ""  # The external store's error, if any; see `JournalReplica`.
+    has_embedded_log = True  # The log is embedded: members vote and have a match index.
+    store_error = ""  # The external store's error, if any; see `JournalReplica`.
 
-    def __init__(self, storage: Storage, recovered: Recovered, outside: Outside) -> None:
+    def __init__(
+        self, storage: LogStore, recovered: RecoveredState, callbacks: ReplicaCallbacks
+    ) -> None:
         meta = recovered.snapshot
-        registry = Registry(id=storage.identity.group.hex())
+        registry = Registry(id=storage.identity.cluster.hex())
         if recovered.data is not None:
             registry = decode_state(recovered.data)
         self.machine = StateMachine(registry, recovered.hard.commit)
         self.sync_times = NO_SYNCS
-        self.heard_at: dict[int, float] = {}  # Loop time of the last message, by member ID.
-        self.led_since = 0.0  # Loop time of the last change of role or leader.
-        self._outside = outside
+        self.last_contact: dict[int, float] = {}  # Loop time of the last message, by member ID.
+        self.role_changed_at = 0.0  # Loop time of the last change of role or leader.
+        self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._log = MemoryLog(
             recovered.entries,
@@ -140,20 +143,20 @@ class Replica:
             meta.index,
             random.Random(),
         )
-        self._disk = StorageThread(storage, self._loop.call_soon_threadsafe, self._synced)
+        self._disk = StorageThread(storage, self._loop.call_soon_threadsafe, self._on_synced)
         self._inbox: list[Message] = []
-        self._woken = False
+        self._turn_scheduled = False
         self._next_turn = 0.0  # Earliest start of the next turn, on the `monotonic` clock.
         self._running = False
         self._ticker: asyncio.TimerHandle | None = None
-        self._pace = Pace(TICK, self._loop.time())
-        self._since_beat = 0  # Ticks since the last heartbeat, while leading.
-        self._waiting = PendingProposals()
-        self._news: asyncio.Future[None] = self._loop.create_future()
+        self._tick_scheduler = TickScheduler(TICK_S, self._loop.time())
+        self._since_heartbeat = 0  # Ticks since the last heartbeat, while leading.
+        self._pending = PendingProposals()
+        self._leader_changed: asyncio.Future[None] = self._loop.create_future()
         self._unreachable: set[int] = set()
-        self._installs: dict[int, Snapshot] = {}  # Keyed by `Persist.seq`.
-        self._snapshots = Snapshots(
-            self.node, self.machine, self._log, self._disk, self._do_if_running
+        self._installs: dict[int, Snapshot] = {}  # Keyed by `PersistRequest.seq`.
+        self._snapshots = Snapshotter(
+            self.node, self.machine, self._log, self._disk, self._run_if_running
         )
         self._restoring: asyncio.Task[None] | None = None
         for note in recovered.notes:
@@ -165,10 +168,10 @@ class Replica:
         """Start the replica. A sole voter campaigns immediately."""
         self._disk.start()
         self._running = True
-        self._pace = Pace(TICK, self._loop.time())
-        self._tick()
-        if self.votes_alone and self._running:
-            self._do(self.node.campaign)
+        self._tick_scheduler = TickScheduler(TICK_S, self._loop.time())
+        self._on_tick_timer()
+        if self.is_sole_voter and self._running:
+            self._run_on_core(self.node.campaign)
 
     async def close(self) -> None:
         """Stop the replica and close its storage. All acknowledged writes are durable."""
@@ -183,14 +186,14 @@ class Replica:
         self._running = False
         if self._ticker is not None:
             self._ticker.cancel()
-        self._waiting.end()
+        self._pending.fail_all()
 
-    def halt(self, why: str, hint: str) -> None:
+    def halt(self, reason: str, hint: str) -> None:
         """Stop permanently after an unrecoverable error, and report the reason."""
         if self._running:
             self._stop()
-            log.critical("this cluster member has stopped: %s; %s", why, hint)
-            self._outside.halted(why, hint)
+            log.critical("this cluster member has stopped: %s; %s", reason, hint)
+            self._callbacks.on_halted(reason, hint)
 
     # --- State --------------------------------------------------------------------------------
 
@@ -212,56 +215,58 @@ class Replica:
         return self._running
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member considers itself the leader. It may already have been deposed."""
         return self._running and self.node.role is Role.LEADER
 
     @property
-    def decides(self) -> bool:
+    def has_quorum(self) -> bool:
         """Whether this member leads or recently heard from a leader, which implies a quorum."""
-        if not self._running or self.node.leader == NOBODY:
+        if not self._running or self.node.leader == NO_MEMBER:
             return False
-        return self.leads or self._loop.time() - self.current_at < 2 * ELECTION_SECONDS
+        return self.is_leader or self._loop.time() - self.current_at < 2 * ELECTION_TIMEOUT_S
 
     @property
     def current_at(self) -> float:
         """The loop time of the last message from the leader. On the leader, the current time."""
-        if self.leads:
+        if self.is_leader:
             return self._loop.time()
-        return self.heard_at.get(self.node.leader, -math.inf)
+        return self.last_contact.get(self.node.leader, -math.inf)
 
     @property
-    def votes_alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this member is the only voter."""
         return self.node.conf.voters == {self.node.id}
 
     @property
-    def reached(self) -> Place:
-        return driver.place_of(self.node)
+    def applied_position(self) -> LogPosition:
+        return driver.applied_position(self.node)
 
     @property
-    def went_back(self) -> str:
+    def rollback_evidence(self) -> str:
         """Evidence that the log lost entries or diverged, or an empty string."""
-        return driver.went_back(self.node)
+        return driver.describe_log_rollback(self.node)
 
     @property
-    def dispute(self) -> str:
+    def log_conflict(self) -> str:
         """A log conflict that may explain why connected members have no leader, or empty."""
-        return driver.dispute(self.node)
+        return driver.describe_log_conflict(self.node)
 
     @property
-    def disk_trouble(self) -> str:
-        if self._disk.waits_for_room:
+    def disk_problem(self) -> str:
+        if self._disk.waiting_for_space:
             return DISK_FULL
-        return DISK_SILENT if self._disk.silent else "is nearly full" * self._disk.full
+        return DISK_HUNG if self._disk.is_hung else "is nearly full" * self._disk.full
 
     def status(self) -> Status:
         return self.node.status()
 
     @property
-    def up_to_date(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this member leads and has applied all entries from earlier terms."""
-        return self.leads and self.node.ledger.log.matches(self.node.applied_index, self.node.term)
+        return self.is_leader and self.node.state.log.matches(
+            self.node.applied_index, self.node.term
+        )
 
     # --- Requests -----------------------------------------------------------------------------
 
@@ -273,20 +278,24 @@ class Replica:
         never forwarded.
         """
         data = encode_command(command)
-        require_fits(len(data), self.node.config.max_entry_bytes, "log")
-        if self._disk.full and self.leads:
+        check_entry_size(len(data), self.node.config.max_entry_bytes, "log")
+        if self._disk.full and self.is_leader:
             raise NotStored("the disk of the cluster leader is nearly full", "free disk space")
 
         def attempt(ctx: bytes) -> None:
-            if term and (not self.leads or self.node.term != term):
-                raise Dropped("this member is no longer the cluster leader")
+            if term and (not self.is_leader or self.node.term != term):
+                raise ProposalDropped("this member is no longer the cluster leader")
             self.node.propose(data, ctx)
 
-        applied = await self._decide(attempt, repeatable=command.idempotency_key is not None)
+        applied = await self._propose_with_retries(
+            attempt, repeatable=command.idempotency_key is not None
+        )
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
-    async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
+    async def change_membership(
+        self, kind: MemberChange, member: int, context: bytes = b""
+    ) -> AppliedEntry:
         """
         Commit a membership change. Only the leader may call this.
 
@@ -294,110 +303,116 @@ class Replica:
             NoQuorum, NotStored: The change was not applied.
             UnknownOutcome: The change may have been applied.
         """
-        change = ConfChange(what, member, context)
+        change = ConfChange(kind, member, context)
 
         def attempt(ctx: bytes) -> None:
             self.node.propose_conf(change, ctx)
 
-        return await self._decide(attempt, repeatable=False)
+        return await self._propose_with_retries(attempt, repeatable=False)
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         """
         Wait until all writes committed before this call are applied locally (ReadIndex).
 
         Raises:
-            NoQuorum: The read was not confirmed within `ANSWER_SECONDS_MAX`.
+            NoQuorum: The read was not confirmed within `REQUEST_TIMEOUT_S`.
         """
-        until = self._loop.time() + ANSWER_SECONDS_MAX
+        deadline = self._loop.time() + REQUEST_TIMEOUT_S
         while True:
-            ctx = self._waiting.new_ctx()
+            ctx = self._pending.new_ctx()
             try:
                 self._require_leader()
-                answer = self._waiting.asked(ctx)
-                self._do(partial(self.node.read_index, ctx))
-                async with asyncio.timeout_at(until):
-                    if await answer is None:
+                future = self._pending.add_read(ctx)
+                self._run_on_core(partial(self.node.read_index, ctx))
+                async with asyncio.timeout_at(deadline):
+                    if await future is None:
                         return
-            except (NotLeader, Dropped):
+            except (NotLeader, ProposalDropped):
                 pass
             except TimeoutError:
-                raise self._no_quorum() from None
+                raise self._no_quorum_error() from None
             finally:
-                self._waiting.forget(ctx)
-            await self._wait_for_news(until)
+                self._pending.discard(ctx)
+            await self._wait_before_retry(deadline)
 
-    def transfer(self, to: int) -> None:
-        self._do(lambda: self.node.transfer(to))
+    def transfer_leadership(self, to: int) -> None:
+        self._run_on_core(lambda: self.node.transfer_leadership(to))
 
-    async def _decide(self, attempt: Callable[[bytes], None], *, repeatable: bool) -> Applied:
+    async def _propose_with_retries(
+        self, attempt: Callable[[bytes], None], *, repeatable: bool
+    ) -> AppliedEntry:
         """
-        Retry a proposal until it is applied or `ANSWER_SECONDS_MAX` has passed.
+        Retry a proposal until it is applied or `REQUEST_TIMEOUT_S` has passed.
 
         An attempt with an unknown outcome is retried only if the proposal is `repeatable`. After
         such an attempt, any failure is raised as UnknownOutcome.
         """
-        until = self._loop.time() + ANSWER_SECONDS_MAX
-        perhaps = False
+        deadline = self._loop.time() + REQUEST_TIMEOUT_S
+        maybe_applied = False
         while True:
             try:
-                end = await self._try(attempt, until)
+                outcome = await self._try_propose(attempt, deadline)
             except NotStored:
-                if perhaps:
-                    raise unknown_outcome() from None
+                if maybe_applied:
+                    raise unknown_outcome_error() from None
                 raise
-            if isinstance(end, Applied):
-                return end
-            if end is End.UNKNOWN:
-                perhaps = True
-                if not repeatable or self._loop.time() >= until:
-                    raise unknown_outcome()
+            if isinstance(outcome, AppliedEntry):
+                return outcome
+            if outcome is AttemptOutcome.UNKNOWN:
+                maybe_applied = True
+                if not repeatable or self._loop.time() >= deadline:
+                    raise unknown_outcome_error()
             try:
-                await self._wait_for_news(until)
+                await self._wait_before_retry(deadline)
             except NoQuorum:
-                if perhaps:
-                    raise unknown_outcome() from None
+                if maybe_applied:
+                    raise unknown_outcome_error() from None
                 raise
 
-    async def _try(self, attempt: Callable[[bytes], None], until: float) -> Applied | End:
-        if len(self._waiting) >= WAITING_MAX:
+    async def _try_propose(
+        self, attempt: Callable[[bytes], None], deadline: float
+    ) -> AppliedEntry | AttemptOutcome:
+        if len(self._pending) >= PENDING_MAX:
             raise NotStored(
-                f"too many writes are queued for the cluster's Raft log (limit {WAITING_MAX})",
+                f"too many writes are queued for the cluster's Raft log (limit {PENDING_MAX})",
                 "try again in a moment",
             )
-        ctx = self._waiting.new_ctx()
-        answer = self._waiting.proposed(ctx)
+        ctx = self._pending.new_ctx()
+        future = self._pending.add_proposal(ctx)
         try:
             self._require_leader()
-            self._do(lambda: attempt(ctx), at_once=False)
-        except (NotLeader, Deferred):
-            self._waiting.forget(ctx)
-            return End.NOT_DONE
-        except Dropped as error:
-            self._waiting.forget(ctx)
+            self._run_on_core(lambda: attempt(ctx), immediately=False)
+        except (NotLeader, LeaderChanging):
+            self._pending.discard(ctx)
+            return AttemptOutcome.NOT_APPLIED
+        except ProposalDropped as error:
+            self._pending.discard(ctx)
             raise NotStored(error.message, error.hint) from None
-        timer = self._loop.call_at(until, settle, answer, End.UNKNOWN)
+        timer = self._loop.call_at(deadline, resolve_if_pending, future, AttemptOutcome.UNKNOWN)
         try:
-            return await answer
+            return await future
         finally:
             timer.cancel()
-            self._waiting.forget(ctx)
+            self._pending.discard(ctx)
 
     def _require_leader(self) -> None:
         """Raise NotLeader unless this member leads or is connected to the leader."""
         leader = self.node.leader
-        if not self._running or leader == NOBODY:
+        if not self._running or leader == NO_MEMBER:
             raise NotLeader(leader)
-        if leader != self.id and not self._outside.reaches(leader):
+        if leader != self.id and not self._callbacks.is_connected(leader):
             raise NotLeader(leader)
 
-    async def _wait_for_news(self, until: float) -> None:
-        """Wait for the retry delay or a leader change. Raise NoQuorum after loop time `until`."""
-        left = until - self._loop.time()
-        if left <= 0 or not self._running:
-            raise self._no_quorum()
-        await asyncio.wait({self._news}, timeout=min(left, AGAIN_SECONDS))
+    async def _wait_before_retry(self, deadline: float) -> None:
+        """
+        Wait for the retry delay or a leader change. Raise NoQuorum after loop time `deadline`.
+        """
+        remaining = deadline - self._loop.time()
+        if remaining <= 0 or not self._running:
+            raise self._no_quorum_error()
+        await asyncio.wait({self._leader_changed}, timeout=min(remaining, RETRY_DELAY_S))
 
-    def _no_quorum(self) -> NoQuorum:
+    def _no_quorum_error(self) -> NoQuorum:
         if not self._running:
             return NoQuorum(
                 "this cluster member has stopped", "run `lb cluster status` for details"
@@ -409,7 +424,7 @@ class Replica:
 
     # --- Incoming events ----------------------------------------------------------------------
 
-    def hear(self, frm: int, data: bytes) -> None:
+    def on_message(self, frm: int, data: bytes) -> None:
         """Queue an encoded message. `frm` is the authenticated member ID of its connection."""
         if not self._running:
             return
@@ -420,40 +435,40 @@ class Replica:
             return
         if message.frm != frm or message.to != self.id or len(self._inbox) >= INBOX_MAX:
             return
-        if message.type is MessageType.PROPOSE and self._disk.full and self.leads:
+        if message.type is MessageType.PROPOSE and self._disk.full and self.is_leader:
             return  # The remaining space is for votes. The sender tries the next leader.
-        self.heard_at[frm] = self._loop.time()
+        self.last_contact[frm] = self._loop.time()
         self._inbox.append(message)
-        self._wake()
+        self._schedule_turn()
 
-    def _wake(self) -> None:
+    def _schedule_turn(self) -> None:
         """Schedule one turn for all queued work, after a short batching delay if under load."""
-        if self._woken:
+        if self._turn_scheduled:
             return
-        self._woken = True
-        pause = self._next_turn - monotonic()
-        if pause > 0:
-            self._loop.call_later(pause, self._turn)
+        self._turn_scheduled = True
+        delay = self._next_turn - monotonic()
+        if delay > 0:
+            self._loop.call_later(delay, self._run_turn)
         else:
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_turn)
 
-    def miss(self, member: int) -> None:
+    def on_peer_exited(self, member: int) -> None:
         """Report that a member's process exited, so that a leader is replaced without delay."""
-        self._do_if_running(lambda: self.node.report_gone(member))
+        self._run_if_running(lambda: self.node.report_peer_exited(member))
 
-    def _turn(self) -> None:
-        self._woken = False
-        messages, began = len(self._inbox), monotonic()
-        self._do_if_running(self._read)
+    def _run_turn(self) -> None:
+        self._turn_scheduled = False
+        messages, started = len(self._inbox), monotonic()
+        self._run_if_running(self._process_inbox)
         ended = monotonic()
-        self._next_turn = ended + pause_after(messages, ended - began)
+        self._next_turn = ended + batching_delay(messages, ended - started)
 
-    def _read(self) -> None:
+    def _process_inbox(self) -> None:
         inbox, self._inbox = self._inbox, []
         for message in inbox:
             self.node.step(message)
 
-    def _tick(self) -> None:
+    def _on_tick_timer(self) -> None:
         """
         Deliver the ticks that were slept through, and no more even if the timer fired late.
 
@@ -462,54 +477,56 @@ class Replica:
         """
 
         def work() -> None:
-            self._read()
-            self._pass_tick()
+            self._process_inbox()
+            self._tick_node()
 
-        self._do(work)
-        self._disk.watch()
+        self._run_on_core(work)
+        self._disk.log_disk_state()
         if self._disk.full:
-            self._snapshots.relieve()
-        self._pace.woke(self._loop.time())
+            self._snapshots.free_disk_space()
+        self._tick_scheduler.end_sleep(self._loop.time())
         if self._running:
-            self._sleep()
+            self._schedule_tick()
 
-    def _pass_tick(self) -> None:
+    def _tick_node(self) -> None:
         self.node.tick()
-        if self.leads:
+        if self.is_leader:
             # All other work was handled before the tick, so any output now is a heartbeat.
-            self._since_beat = 0 if self.node.has_ready() else self._since_beat + 1
+            self._since_heartbeat = 0 if self.node.has_ready() else self._since_heartbeat + 1
 
-    def _sleep(self) -> None:
+    def _schedule_tick(self) -> None:
         """Set the timer for the next tick on which the core may have work."""
         ticks = 1
-        if calm(self.node, self.heard_at, self._loop.time() - CALM_TICKS * TICK):
+        if can_batch_ticks(
+            self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S
+        ):
             ticks = 2 * HEARTBEAT_TICKS
-            if self.leads:
-                ticks = HEARTBEAT_TICKS - self._since_beat % HEARTBEAT_TICKS
-        self._pace.rest(ticks)
+            if self.is_leader:
+                ticks = HEARTBEAT_TICKS - self._since_heartbeat % HEARTBEAT_TICKS
+        self._tick_scheduler.start_sleep(ticks)
         if self._ticker is not None:
             self._ticker.cancel()
-        self._ticker = self._loop.call_at(self._pace.due, self._tick)
+        self._ticker = self._loop.call_at(self._tick_scheduler.deadline, self._on_tick_timer)
 
-    def _do(self, work: Callable[[], None], *, at_once: bool = True) -> None:
+    def _run_on_core(self, work: Callable[[], None], *, immediately: bool = True) -> None:
         """
-        Run `work` on the core and process its output, in the next turn if not `at_once`.
+        Run `work` on the core and process its output, in the next turn if not `immediately`.
 
         An unexpected exception halts the replica.
         """
         if not self._running:
-            raise NotLeader(NOBODY)
+            raise NotLeader(NO_MEMBER)
         try:
-            for _ in range(self._pace.passed(self._loop.time())):
-                self._pass_tick()
+            for _ in range(self._tick_scheduler.take_elapsed_ticks(self._loop.time())):
+                self._tick_node()
             work()
-            if not at_once:
-                self._wake()
+            if not immediately:
+                self._schedule_turn()
                 return
-            driver.drive(self.node, self)
+            driver.process_ready(self.node, self)
             while self._unreachable:
                 self.node.report_unreachable(self._unreachable.pop())
-                driver.drive(self.node, self)
+                driver.process_ready(self.node, self)
         except AssertionError:
             log.exception(
                 "internal error: this cluster member's Raft state is inconsistent; this is a bug"
@@ -518,7 +535,7 @@ class Replica:
                 "its consensus state is inconsistent",
                 "report the traceback above, and restart this instance",
             )
-        except (NotLeader, Dropped):
+        except (NotLeader, ProposalDropped):
             raise  # These are normal rejections, which the caller handles.
         except Exception:
             # The state may be partly updated, so continuing would be unsafe.
@@ -528,46 +545,46 @@ class Replica:
                 "report the traceback above, and restart this instance",
             )
 
-    def _do_if_running(self, work: Callable[[], None]) -> None:
+    def _run_if_running(self, work: Callable[[], None]) -> None:
         if self._running:
-            self._do(work)
+            self._run_on_core(work)
 
-    def _synced(self, synced: Synced) -> None:
+    def _on_synced(self, synced: SyncResult) -> None:
         """Handle writes that the storage thread has made durable."""
         self.sync_times = (*self.sync_times[1:], synced.seconds)
 
         def work() -> None:
             for persist in synced.persists:
                 install = self._installs.pop(persist.seq, None)
-                driver.saved(self.node, self._log, persist, install, self)
+                driver.on_persisted(self.node, self._log, persist, install, self)
 
-        self._do_if_running(work)
+        self._run_if_running(work)
 
     # --- Implementation of `driver.Effects` ---------------------------------------------------
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send messages, and record the peers that are unreachable."""
         for message in messages:
-            if not self._outside.send(message.to, encode(message)):
+            if not self._callbacks.send(message.to, encode(message)):
                 self._unreachable.add(message.to)
 
-    def save(self, persist: Persist, install: Snapshot | None) -> None:
+    def save(self, persist: PersistRequest, install: Snapshot | None) -> None:
         """Submit `persist` to the storage thread, after the snapshot `install` if there is one."""
         if install is None:
             self._disk.submit(persist)
             return
         self._installs[persist.seq] = install
 
-        def done(room: bool) -> None:
+        def done(has_space: bool) -> None:
             if not self._running:
                 return
-            if room:
+            if has_space:
                 self._disk.submit(persist)
             else:
                 log.error(
                     "not enough disk space for a snapshot of the cluster state: free disk space"
                 )
-                self._loop.call_later(NO_ROOM_AGAIN, put)
+                self._loop.call_later(DISK_FULL_RETRY_S, put)
 
         def put() -> None:
             if self._running:
@@ -578,9 +595,9 @@ class Replica:
     def restore(self, snapshot: Snapshot) -> None:
         """Restore the state machine from a snapshot, decoding it in a thread as it may be large."""
         self._restoring = self._loop.create_task(self._restore(snapshot, self._restoring))
-        self._restoring.add_done_callback(self._see_to_bug)
+        self._restoring.add_done_callback(self._on_restore_done)
 
-    def _see_to_bug(self, task: asyncio.Task[None]) -> None:
+    def _on_restore_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
             return
         self._loop.call_exception_handler(
@@ -601,47 +618,47 @@ class Replica:
             self.halt(error.message, error.hint)
             return
         self.machine.registry = registry
-        driver.adopt_rule(self.node, registry)
-        self._waiting.skipped(snapshot.meta.index)
-        self._snapshots.restart()
-        self._outside.restored(registry)
-        self._do_if_running(lambda: self.node.applied(snapshot.meta.index))
+        driver.sync_election_algorithm(self.node, registry)
+        self._pending.on_snapshot_installed(snapshot.meta.index)
+        self._snapshots.reset_counters()
+        self._callbacks.on_restored(registry)
+        self._run_if_running(lambda: self.node.report_applied(snapshot.meta.index))
 
     def apply(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries, and halt at the first one that is unsupported."""
-        news: list[Applied] = []
+        applied_entries: list[AppliedEntry] = []
         for entry in entries:
             try:
                 applied = self.machine.apply(entry)
             except CannotApplyError as error:
-                self._outside.applied(news)
+                self._callbacks.on_applied(applied_entries)
                 self.halt(error.message, error.hint)
                 return
-            self._waiting.applied(entry, applied)
-            self._snapshots.count(entry)
-            news.append(applied)
-        driver.adopt_rule(self.node, self.registry)
-        self.node.applied(entries[-1].index)
-        self._outside.applied(news)
+            self._pending.on_applied(entry, applied)
+            self._snapshots.count_entry(entry)
+            applied_entries.append(applied)
+        driver.sync_election_algorithm(self.node, self.registry)
+        self.node.report_applied(entries[-1].index)
+        self._callbacks.on_applied(applied_entries)
         self._snapshots.take_if_due()
 
-    def place(self, placed: Placed) -> None:
+    def record_position(self, position: ProposalPosition) -> None:
         """Record the log index and term that were assigned to a proposal."""
-        self._waiting.place(placed, self.node.applied_index)
+        self._pending.record_position(position, self.node.applied_index)
 
-    def answer_read(self, read: ReadState) -> None:
-        self._waiting.answer_read(read.ctx)
+    def complete_read(self, read: ReadState) -> None:
+        self._pending.complete_read(read.ctx)
 
-    def fail(self, failed: Failed) -> None:
+    def fail_call(self, failed: FailedCall) -> None:
         """Resolve a proposal or read that the core has stopped tracking."""
-        self._waiting.fail(failed)
+        self._pending.fail_call(failed)
 
-    def look(self, soft: SoftState) -> None:
+    def on_role_change(self, soft: SoftState) -> None:
         """Handle a change of role or leader."""
-        news, self._news = self._news, self._loop.create_future()
-        news.set_result(None)
-        self.led_since = self._loop.time()
-        self._since_beat = 0  # A new leader sends a heartbeat immediately.
+        changed, self._leader_changed = self._leader_changed, self._loop.create_future()
+        changed.set_result(None)
+        self.role_changed_at = self._loop.time()
+        self._since_heartbeat = 0  # A new leader sends a heartbeat immediately.
         if self._running:
-            self._sleep()  # The new role may need an earlier tick.
-        self._outside.looked(soft)
+            self._schedule_tick()  # The new role may need an earlier tick.
+        self._callbacks.on_role_change(soft)

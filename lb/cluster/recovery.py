@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from lb.cluster.bootstrap import after_disaster
-from lb.cluster.member import Group
-from lb.cluster.peer_diagnosis import in_words, look_for
-from lb.cluster.proposals import RefusedError, refuse
-from lb.errors import AccordError, reason_of
-from lb.registry import By, Renumber
+from lb.cluster.bootstrap import registry_for_new_cluster
+from lb.cluster.member import ClusterMember
+from lb.cluster.peer_diagnosis import format_diagnoses, probe_member
+from lb.cluster.proposals import RefusedError, raise_if_refused
+from lb.errors import AccordError, error_reason
+from lb.registry import Actor, BumpRevision
 
 
-async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]:
+async def force_new_cluster(
+    cluster: ClusterMember, lost: tuple[str, ...], by: Actor
+) -> dict[str, Any]:
     """
     Start a new single-member cluster from the local registry, like etcd's --force-new-cluster.
 
@@ -28,59 +30,65 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
         RefusedError: This instance is not participating, `lost` is wrong, another voter may still
             be able to vote, or the old log cannot be moved aside.
     """
-    replica = group.replica
-    if replica is None or group.trouble is not None or group.identity is None:
+    replica = cluster.replica
+    if replica is None or cluster.halted is not None or cluster.identity is None:
         raise RefusedError("conflict", "this instance is not participating in a cluster")
     registry = replica.registry
-    if group.registry.id == registry.id:
-        registry = group.registry  # The replica may not know yet that its last entries committed.
+    if cluster.registry.id == registry.id:
+        registry = cluster.registry  # The replica may not know yet that its last entries committed.
     voters = {each.name: each for each in registry.members.values() if each.voter}
-    voters.pop(group.name, None)
+    voters.pop(cluster.name, None)
     if set(lost) != set(voters):
         raise RefusedError(
             "conflict",
             "--lost must list all other voting members of the cluster: "
             f"{', '.join(sorted(voters)) or 'none'}",
         )
-    peers, ours = group.peers, group.place
-    looks = [look_for(peers, each, ours) for each in voters.values()] if peers else []
-    signs = await asyncio.gather(*looks)
-    here = {name: sign for name, sign in zip(voters, signs, strict=True) if sign is not None}
-    if able := {name: sign for name, sign in here.items() if sign.votes}:
-        names = f"{', '.join(sorted(able))} {'is' if len(able) == 1 else 'are'}"
+    peers, location = cluster.peers, cluster.location
+    probes = [probe_member(peers, each, location) for each in voters.values()] if peers else []
+    diagnoses = await asyncio.gather(*probes)
+    running = {
+        name: diagnosis
+        for name, diagnosis in zip(voters, diagnoses, strict=True)
+        if diagnosis is not None
+    }
+    if voting := {name: diagnosis for name, diagnosis in running.items() if diagnosis.can_vote}:
+        names = f"{', '.join(sorted(voting))} {'is' if len(voting) == 1 else 'are'}"
         raise RefusedError(
             "conflict",
-            f"{names} not lost: {in_words(able) or 'still responding and able to vote'}",
+            f"{names} not lost: {format_diagnoses(voting) or 'still responding and able to vote'}",
             "fix the connection between the members; if there is still no quorum, stop all "
             "members but one, recover that one, then remove raft/ from the data_dir of the others "
             "and start them to rejoin",
         )
-    if group.replica is not replica:
+    if cluster.replica is not replica:
         hint = "run `lb cluster status` to see the result"
         raise RefusedError("conflict", "another request has just recovered the cluster", hint)
-    identity = group.identity
-    await group.end_replica()
-    aside = ""
+    identity = cluster.identity
+    await cluster.stop_replica()
+    backup_path = ""
     try:
-        aside = await asyncio.to_thread(group.files.set_aside, "lost")
-        await group.formation.begin_anew(after_disaster(registry, group.wall()))
+        backup_path = await asyncio.to_thread(cluster.files.move_log_aside, "lost")
+        await cluster.bootstrap.start_new_cluster(
+            registry_for_new_cluster(registry, cluster.wall())
+        )
     except (AccordError, OSError) as error:
-        if aside:
-            await asyncio.to_thread(group.files.put_back, aside, identity)
-        await group.begin(identity)
+        if backup_path:
+            await asyncio.to_thread(cluster.files.restore_moved_log, backup_path, identity)
+        await cluster.start_replica(identity)
         if isinstance(error, OSError):
-            why = f"cannot move {group.files.log_path} aside: {reason_of(error)}"
+            reason = f"cannot move {cluster.files.log_path} aside: {error_reason(error)}"
             raise RefusedError(
-                "conflict", why, "check the disk that holds node.data_dir"
+                "conflict", reason, "check the disk that holds node.data_dir"
             ) from error
         raise
-    alive = {name: sign.why for name, sign in here.items()}
-    told = {"cluster": group.registry.id, "revision": group.registry.revision}
-    return told | ({"alive": alive} if alive else {})
+    alive = {name: diagnosis.reason for name, diagnosis in running.items()}
+    result = {"cluster": cluster.registry.id, "revision": cluster.registry.revision}
+    return result | ({"alive": alive} if alive else {})
 
 
-async def renumber(group: Group, by: By) -> dict[str, Any]:
+async def bump_revision(cluster: ClusterMember, by: Actor) -> dict[str, Any]:
     """Bump the revision, so that no revision issued so far can be reused."""
-    reply = await group.propose(Renumber(by=by, at=group.wall()))
-    refuse(reply)
+    reply = await cluster.propose(BumpRevision(by=by, at=cluster.wall()))
+    raise_if_refused(reply)
     return {"revision": reply.revision}

@@ -26,11 +26,11 @@ SNAPSHOT_ENTRIES = 10_000  # Take a snapshot after this many applied entries.
 SNAPSHOT_BYTES = 4 << 20  # Or after this many bytes, or the last snapshot's size if larger.
 TRAILING_ENTRIES = 5_000  # Entries retained before a snapshot, so that slow followers catch up.
 TRAILING_BYTES = 2 << 20  # Size limit of those retained entries.
-NO_ROOM_AGAIN = 30.0  # Seconds before retrying a snapshot that ran out of disk space.
-RELIEF_EVERY = 5.0  # Seconds between attempts to free space on a full disk.
+DISK_FULL_RETRY_S = 30.0  # Seconds before retrying a snapshot that ran out of disk space.
+FREE_SPACE_INTERVAL_S = 5.0  # Seconds between attempts to free space on a full disk.
 
 
-class Snapshots:
+class Snapshotter:
     """Takes a member's snapshots. `carry_out` runs work on the core unless the member stopped."""
 
     def __init__(
@@ -39,74 +39,74 @@ class Snapshots:
         machine: StateMachine,
         entries: MemoryLog,
         disk: StorageThread,
-        carry_out: Callable[[Callable[[], None]], None],
+        run_on_core: Callable[[Callable[[], None]], None],
     ) -> None:
         self._node = node
         self._machine = machine
         self._log = entries
         self._disk = disk
-        self._carry_out = carry_out
+        self._run_on_core = run_on_core
         self._loop = asyncio.get_running_loop()
         self._entries_since = self._bytes_since = 0
-        self._relieved_at = -math.inf
+        self._freed_at = -math.inf
         self.task: asyncio.Task[None] | None = None  # The snapshot in progress, if any.
 
-    def restart(self) -> None:
+    def reset_counters(self) -> None:
         """Reset the counters after a snapshot is taken or installed."""
         self._entries_since = self._bytes_since = 0
 
-    def count(self, entry: Entry) -> None:
+    def count_entry(self, entry: Entry) -> None:
         """Count an applied entry towards the next snapshot."""
         self._entries_since += 1
         self._bytes_since += entry.size
 
     def take_if_due(self) -> None:
         """Take a snapshot if one is due. The size threshold grows with the size of the state."""
-        worth = max(SNAPSHOT_BYTES, len(self._log.snapshot_data()))
-        if self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= worth:
-            self._take()
+        threshold = max(SNAPSHOT_BYTES, len(self._log.snapshot_data()))
+        if self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= threshold:
+            self._take_snapshot()
 
-    def relieve(self) -> None:
+    def free_disk_space(self) -> None:
         """Free space on a full disk by compacting as much of the log as possible."""
         now = self._loop.time()
-        if now < self._relieved_at + RELIEF_EVERY:
+        if now < self._freed_at + FREE_SPACE_INTERVAL_S:
             return
-        self._relieved_at = now
+        self._freed_at = now
         if self._node.applied_index > self._log.snapshot_meta().index:
-            self._take()
+            self._take_snapshot()
         elif self._log.first <= self._log.snapshot_meta().index:
-            self._carry_out(partial(self._compact, keep=False))
+            self._run_on_core(partial(self._compact, keep_trailing=False))
 
-    def _take(self) -> None:
+    def _take_snapshot(self) -> None:
         if self.task is not None:
             return
-        self.restart()
+        self.reset_counters()
         index = self._node.applied_index
         meta = SnapMeta(index, self._log.term(index), self._node.conf_at(index))
         # Capture the registry now, while it corresponds to `index`.
-        work = self._write(meta, self._machine.registry, keep=not self._disk.full)
+        work = self._write(meta, self._machine.registry, keep_trailing=not self._disk.full)
         self.task = self._loop.create_task(work)
-        self.task.add_done_callback(self._wrote)
+        self.task.add_done_callback(self._on_write_done)
 
-    async def _write(self, meta: SnapMeta, registry: Registry, *, keep: bool) -> None:
+    async def _write(self, meta: SnapMeta, registry: Registry, *, keep_trailing: bool) -> None:
         # The registry is immutable, so another thread can safely read it.
         snapshot = Snapshot(meta, await asyncio.to_thread(encode_state, registry))
         written: asyncio.Future[bool] = self._loop.create_future()
 
-        def done(room: bool) -> None:
+        def done(has_space: bool) -> None:
             if not written.done():  # Shutdown may have cancelled the future.
-                written.set_result(room)
+                written.set_result(has_space)
 
         self._disk.save_snapshot(snapshot, done)
         if not await written:
             log.error("not enough disk space for a snapshot of the cluster state: free disk space")
-            await asyncio.sleep(NO_ROOM_AGAIN)
+            await asyncio.sleep(DISK_FULL_RETRY_S)
             self._entries_since += SNAPSHOT_ENTRIES  # Retry at the next applied entry.
         elif meta.index > self._log.snapshot_meta().index:
             self._log.put_snapshot(snapshot)
-            self._carry_out(partial(self._compact, keep=keep))
+            self._run_on_core(partial(self._compact, keep_trailing=keep_trailing))
 
-    def _wrote(self, task: asyncio.Task[None]) -> None:
+    def _on_write_done(self, task: asyncio.Task[None]) -> None:
         self.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler(
@@ -116,11 +116,14 @@ class Snapshots:
                 }
             )
 
-    def _compact(self, *, keep: bool) -> None:
-        """Discard the entries that the snapshot covers. `keep` retains some for slow followers."""
+    def _compact(self, *, keep_trailing: bool) -> None:
+        """
+        Discard the entries that the snapshot covers. `keep_trailing` retains some for slow
+        followers.
+        """
         index = self._log.snapshot_meta().index
-        if keep:
-            index = self._log.before(index, TRAILING_ENTRIES, TRAILING_BYTES)
+        if keep_trailing:
+            index = self._log.trailing_start_index(index, TRAILING_ENTRIES, TRAILING_BYTES)
         index = self._node.compact(index)
         self._log.compact(index)
         self._disk.compact(index)

@@ -13,23 +13,23 @@ from dataclasses import replace
 import orjson
 
 from lb.errors import AccordError, StartError
-from lb.raft.membership import BadChangeError, MemberChange, decode_change
+from lb.raft.membership import BadConfChangeError, MemberChange, decode_conf_change
 from lb.raft.messages import Entry, EntryKind
 from lb.registry import (
-    By,
+    Actor,
     Command,
     Registry,
     Reply,
     apply,
-    change_member,
-    made_by,
-    registry_from_plain,
-    to_plain,
+    apply_member_change,
+    member_change_stamp,
+    registry_from_dict,
+    to_dict,
 )
-from lb.registry.codec import UnknownCommandError, decode_command, unpack
+from lb.registry.codec import UnknownCommandError, decode_command, decompress
 from lb.support.fast_dataclass import dataclass
 
-STATE_FORM = 1
+STATE_FORMAT = 1
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
 CHANGES = {
@@ -48,7 +48,7 @@ class BadStateError(StartError):
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class AppliedEntry:
     """
     The result of applying one entry.
 
@@ -70,7 +70,7 @@ class Applied:
     reply: Reply | None = None
     member_change: str = ""
     member: str = ""
-    by: By | None = None
+    by: Actor | None = None
     at: float = 0.0
     replayed: bool = False
 
@@ -80,7 +80,7 @@ class Applied:
         return self.registry.revision
 
     @property
-    def written(self) -> tuple[By | None, float]:
+    def author_and_time(self) -> tuple[Actor | None, float]:
         """The entry's author and the writer's wall-clock time, which are equal on all members."""
         return (self.by, self.at) if self.command is None else (self.command.by, self.command.at)
 
@@ -92,11 +92,11 @@ class StateMachine:
         self.registry = registry
         self._replayed_to = replayed_to
 
-    def apply(self, entry: Entry) -> Applied:
+    def apply(self, entry: Entry) -> AppliedEntry:
         """Apply the next entry. If it is unsupported, raise CannotApplyError and change nothing."""
         try:
             applied = self._apply(entry)
-        except (UnknownCommandError, BadChangeError) as error:
+        except (UnknownCommandError, BadConfChangeError) as error:
             raise CannotApplyError(
                 f"cluster log entry {entry.index} is not supported by this version: {error}",
                 "upgrade this instance",
@@ -105,51 +105,51 @@ class StateMachine:
             return replace(applied, replayed=True)
         return applied
 
-    def _apply(self, entry: Entry) -> Applied:
+    def _apply(self, entry: Entry) -> AppliedEntry:
         before = self.registry
         match entry.kind:
             case EntryKind.NOOP:
-                return Applied(entry.index, entry.term, before)
+                return AppliedEntry(entry.index, entry.term, before)
             case EntryKind.CONF:
-                change = decode_change(entry.data)
-                what = CHANGES[change.what]
-                after = change_member(before, what, change.member, change.context)
-                made = made_by(change.context)
+                change = decode_conf_change(entry.data)
+                kind = CHANGES[change.kind]
+                after = apply_member_change(before, kind, change.member, change.context)
+                origin = member_change_stamp(change.context)
                 self.registry = after
                 member = after.members.get(change.member) or before.members.get(change.member)
-                return Applied(
+                return AppliedEntry(
                     entry.index,
                     entry.term,
                     after,
                     True,
-                    member_change=what,
+                    member_change=kind,
                     member=member.name if member else "",
-                    by=made.by,
-                    at=made.at,
+                    by=origin.by,
+                    at=origin.at,
                 )
             case EntryKind.NORMAL:
                 command = decode_command(entry.data)
                 self.registry, reply = apply(before, command, entry.term)
                 after = self.registry
                 changed = after.revision != before.revision
-                return Applied(entry.index, entry.term, after, changed, command, reply)
+                return AppliedEntry(entry.index, entry.term, after, changed, command, reply)
 
 
 def encode_state(registry: Registry) -> bytes:
     """Encode a registry as snapshot data: a format byte followed by zlib-compressed JSON."""
-    return bytes([STATE_FORM]) + zlib.compress(orjson.dumps(to_plain(registry)), 1)
+    return bytes([STATE_FORMAT]) + zlib.compress(orjson.dumps(to_dict(registry)), 1)
 
 
 def decode_state(data: bytes) -> Registry:
     """Decode the output of `encode_state`. Raise BadStateError if this version cannot."""
-    if not data or data[0] != STATE_FORM:
+    if not data or data[0] != STATE_FORMAT:
         raise BadStateError(
             f"the saved cluster state (snapshot) has format {data[0] if data else 'none'}, but "
-            f"this version reads format {STATE_FORM}",
+            f"this version reads format {STATE_FORMAT}",
             "run the version of Accord that wrote the snapshot",
         )
     try:
-        return registry_from_plain(orjson.loads(unpack(data[1:], STATE_BYTES_MAX)))
+        return registry_from_dict(orjson.loads(decompress(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise BadStateError(
             f"the saved cluster state (snapshot) is not valid: {error!r}"

@@ -6,15 +6,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-SILENT_MS = 3_000  # Three election timeouts.
+UNRESPONSIVE_MS = 3_000  # Three election timeouts.
 NO_SYNCS = 0.0, 0.0, 0.0  # Durations of the latest log syncs in seconds, newest last.
 
 Role = Literal["leader", "follower", "candidate", "learner", "forming", "removed", "damaged"]
-GroupState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "stopped-apply"]
+ClusterState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "stopped-apply"]
 
 
 @dataclass(frozen=True, slots=True)
-class MemberStanding:
+class MemberStatus:
     """
     The status of one member. A field is None if this instance does not know its value.
 
@@ -35,13 +35,13 @@ class MemberStanding:
     alarms: Mapping[str, str] = field(default_factory=dict)  # Problems that the member reports.
 
     @property
-    def silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the member has been out of contact long enough to count as unavailable."""
-        return self.last_contact_ms is not None and self.last_contact_ms > SILENT_MS
+        return self.last_contact_ms is not None and self.last_contact_ms > UNRESPONSIVE_MS
 
 
 @dataclass(frozen=True, slots=True)
-class GroupStanding:
+class ClusterStatus:
     """
     The cluster status, as seen from this instance.
 
@@ -51,7 +51,7 @@ class GroupStanding:
         detail: Any problems, with advice.
         age_s: Seconds since the registry was last known to be current.
         store: The external store's URL, or empty for the embedded log.
-        step_back_s: Seconds left in which an upgrade can be rolled back.
+        rollback_window_s: Seconds left in which an upgrade can be rolled back.
     """
 
     id: str
@@ -62,29 +62,29 @@ class GroupStanding:
     commit: int
     applied: int
     quorum: bool
-    state: GroupState
+    state: ClusterState
     waiting_for: tuple[str, ...] = ()
-    members: tuple[MemberStanding, ...] = ()
+    members: tuple[MemberStatus, ...] = ()
     detail: str = ""
     age_s: float = 0.0
     leader_changes: int = 0
     sync_times: tuple[float, ...] = NO_SYNCS
     store: str = ""
-    step_back_s: float = 0.0
+    rollback_window_s: float = 0.0
     # Members that are running but not participating: name -> reason.
     stuck: Mapping[str, str] = field(default_factory=dict)
     # Instances that are in the config file but are not members: name -> advice.
-    outsiders: Mapping[str, str] = field(default_factory=dict)
+    non_members: Mapping[str, str] = field(default_factory=dict)
 
-    def wrong_elsewhere(self, own: str) -> list[str]:
-        """Return the problems of all instances except the one named `own`."""
-        others = [each for each in self.members if each.name != own]
-        said = [f"{each.name}: {text}" for each in others for text in each.alarms.values()]
-        return said + [f"{name}: {why}" for name, why in self.outsiders.items()]
+    def other_instances_problems(self, own_name: str) -> list[str]:
+        """Return the problems of all instances except the one named `own_name`."""
+        others = [each for each in self.members if each.name != own_name]
+        problems = [f"{each.name}: {text}" for each in others for text in each.alarms.values()]
+        return problems + [f"{name}: {reason}" for name, reason in self.non_members.items()]
 
     @property
-    def spare(self) -> int:
+    def failure_tolerance(self) -> int:
         """How many more voters can fail. Unresponsive and stuck voters count as failed already."""
         voters = [each for each in self.members if each.role == "voter"]
-        left = sum(not each.silent and each.name not in self.stuck for each in voters)
-        return max(0, left - len(voters) // 2 - 1)
+        healthy = sum(not each.is_unresponsive and each.name not in self.stuck for each in voters)
+        return max(0, healthy - len(voters) // 2 - 1)

@@ -7,79 +7,81 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 
-from lb.cluster.replay import Item
-from lb.cluster.state_machine import Applied
+from lb.cluster.replay import BatchItem
+from lb.cluster.state_machine import AppliedEntry
 
 # After a write, the next batch waits for more items for as long as that write took, up to this
 # limit.
-GATHER_SECONDS_MAX = 0.1
+BATCH_WAIT_MAX_S = 0.1
 
 
 @dataclass(slots=True)
-class Waiting:
-    """A queued or in-flight item. `perhaps` means that it may already be in the store."""
+class QueuedItem:
+    """A queued or in-flight item. `maybe_stored` means that it may already be in the store."""
 
-    item: Item
-    answer: asyncio.Future[Applied | None]
-    perhaps: bool = False
+    item: BatchItem
+    future: asyncio.Future[AppliedEntry | None]
+    maybe_stored: bool = False
 
 
 class WriteQueue:
-    """Items that are not in a batch yet. A batch holds at most `room` bytes of items."""
+    """Items that are not in a batch yet. A batch holds at most `batch_bytes_max` bytes of items."""
 
-    def __init__(self, room: int) -> None:
-        self.room = room
-        self._waiting: deque[Waiting] = deque()
-        self._grown = asyncio.Event()
-        self._company = 0  # Items sent or queued when the last write finished.
-        self._until = 0.0  # Loop time until which the next batch waits for that many items.
+    def __init__(self, capacity: int) -> None:
+        self.batch_bytes_max = capacity
+        self._items: deque[QueuedItem] = deque()
+        self._item_added = asyncio.Event()
+        self._expected_items = 0  # Items sent or queued when the last write finished.
+        self._batch_deadline = (
+            0.0  # Loop time until which the next batch waits for that many items.
+        )
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._items)
 
-    def put(self, item: Item) -> Waiting:
-        waiting = Waiting(item, asyncio.get_running_loop().create_future())
-        self._waiting.append(waiting)
-        self._grown.set()
-        return waiting
+    def put(self, item: BatchItem) -> QueuedItem:
+        queued = QueuedItem(item, asyncio.get_running_loop().create_future())
+        self._items.append(queued)
+        self._item_added.set()
+        return queued
 
-    async def next_batch(self) -> list[Waiting]:
+    async def next_batch(self) -> list[QueuedItem]:
         """Wait for items, then dequeue as many as fit in one entry."""
         while True:
-            await self._gather()
-            room, taken = self.room, []
-            while self._waiting and self._waiting[0].item.size <= room:
-                waiting = self._waiting.popleft()
-                if not waiting.answer.done():  # Skip items whose callers have given up.
-                    taken.append(waiting)
-                    room -= waiting.item.size
+            await self._wait_for_batch()
+            capacity, taken = self.batch_bytes_max, []
+            while self._items and self._items[0].item.size <= capacity:
+                queued = self._items.popleft()
+                if not queued.future.done():  # Skip items whose callers have given up.
+                    taken.append(queued)
+                    capacity -= queued.item.size
             if taken:
                 return taken
 
-    def sent(self, items: int, seconds: float) -> None:
+    def on_batch_written(self, items: int, seconds: float) -> None:
         """Record that a batch of `items` items has just been written in `seconds`."""
-        self._company = items + len(self._waiting)
-        self._until = asyncio.get_running_loop().time() + min(seconds, GATHER_SECONDS_MAX)
+        self._expected_items = items + len(self._items)
+        self._batch_deadline = asyncio.get_running_loop().time() + min(seconds, BATCH_WAIT_MAX_S)
 
-    async def _gather(self) -> None:
+    async def _wait_for_batch(self) -> None:
         """
         Wait for one item, then briefly for the callers of the last batch, which may write again.
 
         Otherwise, writers would split into two halves that alternate, doubling the number of writes
         to the store.
         """
-        await self._grow_to(1)
+        await self._wait_for_items(1)
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(self._until):
-                await self._grow_to(self._company)
+            async with asyncio.timeout_at(self._batch_deadline):
+                await self._wait_for_items(self._expected_items)
 
-    async def _grow_to(self, count: int) -> None:
-        while len(self._waiting) < count:
-            self._grown.clear()
-            await self._grown.wait()
+    async def _wait_for_items(self, count: int) -> None:
+        while len(self._items) < count:
+            self._item_added.clear()
+            await self._item_added.wait()
 
-    def clear(self) -> list[Waiting]:
+    def clear(self) -> list[QueuedItem]:
         """Remove and return all queued items."""
-        left = list(self._waiting)
-        self._waiting.clear()
-        return left
+        remaining = list(self._items)
+        self._items.clear()
+        return remaining

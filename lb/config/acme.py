@@ -10,53 +10,56 @@ from typing import Annotated, Any
 from pydantic import model_validator
 
 from lb.config.http_types import HostPattern
-from lb.config.plugin_refs import Carrier
+from lb.config.plugin_refs import SectionWithInternals
 from lb.config.secrets import PlainSecret
-from lb.config.section import File, Section, Several, String, internal, setting
-from lb.config.value_types import Kind, Text, shown, wrong
+from lb.config.section import File, OneOrMany, Section, String, internal_field, setting
+from lb.config.value_types import Text, ValueType, quote_value, value_error
 
 
 @dataclass(frozen=True, slots=True)
-class OrderedName(HostPattern):
+class AcmeHostName(HostPattern):
     """A host name that can be validated with the HTTP-01 challenge."""
 
-    words = 'host name, such as "example.com"'
+    description = 'host name, such as "example.com"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse a host name, rejecting wildcards and IP addresses."""
-        name = HostPattern.read(self, value)
+        name = HostPattern.parse(self, value)
         if name.startswith("*."):
-            raise wrong(
-                f"{shown(name)} is a wildcard, which requires the unsupported DNS-01 challenge",
+            raise value_error(
+                (
+                    f"{quote_value(name)} is a wildcard, which requires the "
+                    "unsupported DNS-01 challenge"
+                ),
                 "list each host name, or obtain the certificate with certbot: see"
                 " docs/how-to/tls.md",
             )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():
-            raise wrong(
-                f"{shown(name)} is an IP address",
+            raise value_error(
+                f"{quote_value(name)} is an IP address",
                 "Accord requests ACME certificates only for host names",
             )
         return name
 
 
 @dataclass(frozen=True, slots=True)
-class DirectoryUrl(Kind):
+class DirectoryUrl(ValueType):
     """The URL of an ACME directory (RFC 8555 7.1.1)."""
 
-    words = 'URL, such as "https://acme-v02.api.letsencrypt.org/directory"'
+    description = 'URL, such as "https://acme-v02.api.letsencrypt.org/directory"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Require https://, because this server issues the certificates that listeners present."""
-        text = Text().read(value)
+        text = Text().parse(value)
         if not text.startswith("https://"):
-            raise wrong(
-                f"{shown(text)} is not an https:// URL",
+            raise value_error(
+                f"{quote_value(text)} is not an https:// URL",
                 "see the CA's documentation for its ACME directory URL",
             )
         return text
 
 
-class Certificate(Carrier):
+class Certificate(SectionWithInternals):
     """A TLS certificate and its private key, from files or from an ACME CA."""
 
     noun = "a certificate"
@@ -70,41 +73,41 @@ class Certificate(Carrier):
     key: File = setting(
         "", "Private key of the certificate (PEM file, without a passphrase).", "example.key"
     )
-    acme: Several[Annotated[str, OrderedName()]] = setting(
+    acme: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         "Host names to obtain and renew certificates for automatically, instead of using cert and"
         " key. Each name gets its own certificate from the CA in [acme].",
         ["example.com", "www.example.com"],
     )
-    folder: str = internal("", "*folder")  # the directory that stores ACME certificates
+    folder: str = internal_field("", "*folder")  # the directory that stores ACME certificates
 
     @model_validator(mode="after")
-    def _comes_from_somewhere(self) -> Certificate:
+    def _check_source(self) -> Certificate:
         if self.acme and (self.cert or self.key):
-            raise wrong(
+            raise value_error(
                 "a certificate must use either acme or cert and key, not both", "remove one of them"
             )
         if not self.acme and not (self.cert and self.key):
             key = "key" if self.cert else "cert"
-            ordered = "" if self.cert or self.key else ', or acme = ["example.com"]'
+            acme_hint = "" if self.cert or self.key else ', or acme = ["example.com"]'
             example = type(self).model_fields[key].examples or [""]
-            raise wrong(
-                f"a certificate requires {key}", f"add {key} = {shown(example[0])}{ordered}"
+            raise value_error(
+                f"a certificate requires {key}", f"add {key} = {quote_value(example[0])}{acme_hint}"
             )
         return self
 
-    def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Omit empty keys, so that the output is a valid config again."""
-        for key in [key for key, value in shown.items() if not value]:
-            del shown[key]
+        for key in [key for key, value in dump.items() if not value]:
+            del dump[key]
 
-    def files(self) -> Iterator[tuple[str, str]]:
+    def file_pairs(self) -> Iterator[tuple[str, str]]:
         """Yield (certificate path, key path) pairs. ACME files may not exist yet."""
         if not self.acme:
             yield self.cert, self.key
         for name in self.acme:
-            place = os.path.join(self.folder, name)
-            yield f"{place}.pem", f"{place}.key"
+            stem = os.path.join(self.folder, name)
+            yield f"{stem}.pem", f"{stem}.key"
 
 
 class Acme(Section):
@@ -148,9 +151,9 @@ class Acme(Section):
     )
 
     @model_validator(mode="after")
-    def _binding_is_whole(self) -> Acme:
+    def _check_eab_complete(self) -> Acme:
         if bool(self.eab_id) != bool(self.eab_key or self.eab_key_file):
-            raise wrong(
+            raise value_error(
                 "external account binding requires both eab_id and its key",
                 "add eab_id and eab_key_file",
             )

@@ -6,12 +6,14 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-from lb.net.ip import unmapped
+from lb.net.ip import unmap_ipv4
 
 # URL schemes that other tools use for plain and TLS backends. Used for error hints.
 _PLAIN_SCHEMES = frozenset({"http", "tcp", "h2c", "grpc", "ws"})
 _SECURE_SCHEMES = frozenset({"https", "h2", "grpcs", "wss", "tls", "ssl"})
-_LISTENED = re.compile(r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s.*|;)?", re.IGNORECASE)
+_DECORATED_LISTEN = re.compile(
+    r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s.*|;)?", re.IGNORECASE
+)
 UNIX_PATH_MAX = 107  # the size of sockaddr_un.sun_path, minus the NUL
 HOST_NAME_MAX = 253
 _KUBERNETES = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0-9-]{1,63})?")
@@ -58,19 +60,21 @@ class Address:
         return bool(self.host) and ipaddress.ip_address(self.host).is_loopback
 
     @property
-    def is_everywhere(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether this is a wildcard address, which listens on all interfaces."""
         return not self.path and self.host in {"", "0.0.0.0", "::"}
 
 
-def listen_address(text: str) -> Address:
+def parse_listen_address(text: str) -> Address:
     """Parse `0.0.0.0:80`, `[::1]:80`, `:80` or `unix:/path`. Raises BadAddressError."""
     if text.startswith("unix:"):
-        return Address(path=_unix_path(text))
-    _refuse_path(text)
-    if (meant := _LISTENED.fullmatch(text)) and text != meant[1]:  # `443 ssl`, `http://:80`
-        raise BadAddressError(f'"{text}" is not an address', f'write "{meant[1]}"')
-    host, port = _host_and_port(text, "8080")
+        return Address(path=_parse_unix_path(text))
+    _reject_file_path(text)
+    if (suggestion := _DECORATED_LISTEN.fullmatch(text)) and text != suggestion[
+        1
+    ]:  # `443 ssl`, `http://:80`
+        raise BadAddressError(f'"{text}" is not an address', f'write "{suggestion[1]}"')
+    host, port = _split_host_port(text, "8080")
     if host == "*":
         raise BadAddressError(
             f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces'
@@ -82,7 +86,7 @@ def listen_address(text: str) -> Address:
         )
     if host:
         try:
-            host = str(unmapped(ipaddress.ip_address(host)))
+            host = str(unmap_ipv4(ipaddress.ip_address(host)))
         except ValueError:
             raise BadAddressError(
                 f'"{host}" is not an IP address', f'write ":{port}" to listen on all interfaces'
@@ -90,7 +94,7 @@ def listen_address(text: str) -> Address:
     return Address(host=host, port=port)
 
 
-def backend_address(text: str) -> Address:
+def parse_backend_address(text: str) -> Address:
     """
     Parse a backend address. Raises BadAddressError.
 
@@ -98,23 +102,23 @@ def backend_address(text: str) -> Address:
     `srv://_http._tcp.name` and `kubernetes://namespace/service:port`.
     """
     if text.startswith("unix:"):
-        return Address(path=_unix_path(text))
+        return Address(path=_parse_unix_path(text))
     if text.startswith("srv://"):
-        return Address(host=_service(text), service="srv://")
+        return Address(host=_parse_srv_name(text), service="srv://")
     if text.startswith("kubernetes://"):
-        return Address(host=_kubernetes_service(text), service="kubernetes://")
+        return Address(host=_parse_kubernetes_service(text), service="kubernetes://")
     if text.startswith("_") and ":" not in text:
         raise BadAddressError(f'"{text}" has no port', f'write "srv://{text}"')
-    _refuse_path(text)
-    scheme, mark, rest = text.partition("://")
-    secure = scheme.lower() == "https" and bool(mark)
-    if mark:
-        text = _without_scheme(text, scheme.lower(), rest)
-    host, port = _host_and_port(text, "443" if secure else "80", "https://" if secure else "")
+    _reject_file_path(text)
+    scheme, separator, rest = text.partition("://")
+    secure = scheme.lower() == "https" and bool(separator)
+    if separator:
+        text = _strip_scheme(text, scheme.lower(), rest)
+    host, port = _split_host_port(text, "443" if secure else "80", "https://" if secure else "")
     if not host:
         raise BadAddressError(f'"{text}" has no host', f'write "127.0.0.1:{port}"')
     try:
-        return Address(host=str(unmapped(ipaddress.ip_address(host))), port=port, secure=secure)
+        return Address(host=str(unmap_ipv4(ipaddress.ip_address(host))), port=port, secure=secure)
     except ValueError:
         pass  # Not an IP address, so it must be a host name.
     if not is_host_name(host):
@@ -122,17 +126,17 @@ def backend_address(text: str) -> Address:
     return Address(host=host.lower(), port=port, secure=secure)
 
 
-def _refuse_path(text: str) -> None:
+def _reject_file_path(text: str) -> None:
     if text.startswith("//"):
         raise BadAddressError(f'"{text}" is not an address', f'write "{text.lstrip("/")}"')
     if text.startswith(("/", "./", "../", "@/")):
-        meant = (
+        suggestion = (
             f'write "unix:{text}"' if text.startswith("/") else 'for example "unix:/run/app.sock"'
         )
-        raise BadAddressError(f'"{text}" is not an address', meant)
+        raise BadAddressError(f'"{text}" is not an address', suggestion)
 
 
-def _without_scheme(text: str, scheme: str, rest: str) -> str:
+def _strip_scheme(text: str, scheme: str, rest: str) -> str:
     """Return `host:port` of an `https://` address; any other scheme, or a path, is an error."""
     bare, _, path = rest.partition("/")
     if scheme == "https" and rest == bare:
@@ -150,7 +154,7 @@ def _without_scheme(text: str, scheme: str, rest: str) -> str:
     raise BadAddressError(f'"{text}" is not an address', hint)
 
 
-def _service(text: str) -> str:
+def _parse_srv_name(text: str) -> str:
     name = text.removeprefix("srv://").rstrip("/").removesuffix(".").lower()
     labels = name.split(".")
     if not is_host_name(name) or len(labels) < 3 or not name.startswith("_"):
@@ -163,7 +167,7 @@ def _service(text: str) -> str:
     return name
 
 
-def _kubernetes_service(text: str) -> str:
+def _parse_kubernetes_service(text: str) -> str:
     """Validate only the syntax. The service itself is looked up at run time."""
     found = _KUBERNETES.fullmatch(text.removeprefix("kubernetes://"))
     if found:
@@ -184,18 +188,18 @@ def is_host_name(text: str) -> bool:
     )
 
 
-def _host_and_port(text: str, example: str, scheme: str = "") -> tuple[str, int]:
+def _split_host_port(text: str, example: str, scheme: str = "") -> tuple[str, int]:
     """Split `host:port`. The port `example` and the prefix `scheme` are used only in hints."""
     if text.startswith("["):
-        host, mark, port = text[1:].partition("]:")
-        if not mark or ":" not in host:
+        host, separator, port = text[1:].partition("]:")
+        if not separator or ":" not in host:
             bracketed = text if text.endswith("]") else f"[{text.strip('[]')}]"
             raise BadAddressError(
                 f'"{text}" is not an address', f'write "{scheme}{bracketed}:{example}"'
             )
     else:
-        host, mark, port = text.rpartition(":")
-        if not mark:
+        host, separator, port = text.rpartition(":")
+        if not separator:
             hint = f'write "{scheme}{text}:{example}"'
             if not is_host_name(text) and not re.fullmatch(r"[0-9.]+|\*", text):
                 hint = "use the form HOST:PORT"
@@ -215,7 +219,7 @@ def _host_and_port(text: str, example: str, scheme: str = "") -> tuple[str, int]
     return host, int(port)
 
 
-def _unix_path(text: str) -> str:
+def _parse_unix_path(text: str) -> str:
     path = text.removeprefix("unix:")
     if not path.startswith("/"):
         raise BadAddressError(f'"{text}" has no absolute path', 'for example "unix:/run/app.sock"')

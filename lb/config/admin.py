@@ -7,9 +7,9 @@ from typing import Annotated
 from pydantic import field_validator, model_validator
 
 from lb.config.http_types import HostPattern, Network
-from lb.config.secrets import TokenText
-from lb.config.section import File, Named, Section, Several, restart, setting
-from lb.config.value_types import Choice, ListenAddress, Whole, shown, wrong
+from lb.config.secrets import BearerToken
+from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
+from lb.config.value_types import Choice, Integer, ListenAddress, quote_value, value_error
 from lb.registry.validate import WEIGHT_MAX
 
 ROLES = ("read", "register", "write", "admin")
@@ -21,10 +21,10 @@ class Token(Section):
 
     noun = "a token"
 
-    name: Named = setting(
+    name: NameStr = setting(
         ..., "Name that identifies the token in the audit log and in the history of changes.", "ops"
     )
-    token: Annotated[str, TokenText()] = setting(
+    token: Annotated[str, BearerToken()] = setting(
         "",
         'The token itself, or "sha256:" followed by its SHA-256 digest. Accord retains only the'
         " digest.",
@@ -42,36 +42,36 @@ class Token(Section):
         " can do everything.",
         "admin",
     )
-    upstreams: Several[Named] = setting(
+    upstreams: OneOrMany[NameStr] = setting(
         [], 'Upstreams in which a "register" token can register backends.', ["app"]
     )
-    networks: Several[Annotated[str, Network()]] = setting(
+    networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
         'Networks in which a "register" token can register backends. Host names are checked by the'
         " addresses that they resolve to. If empty, any address is allowed except loopback and"
         " link-local addresses.",
         ["10.0.0.0/8"],
     )
-    weight_max: Annotated[int, Whole(1, WEIGHT_MAX)] = setting(
+    weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(
         100, 'Maximum weight that a "register" token can give a backend.'
     )
 
     @model_validator(mode="after")
-    def _upstreams_fit(self) -> Token:
+    def _check_role_restrictions(self) -> Token:
         if self.role == "register" and not self.upstreams:
-            raise wrong(
+            raise value_error(
                 "a register token requires at least one upstream",
                 'add upstreams = ["app"]',
                 at=("role",),
             )
         if self.role != "register" and self.upstreams:
-            raise wrong(
+            raise value_error(
                 f"a token with role {self.role} cannot be restricted to upstreams",
                 'remove this key, or set role = "register"',
                 at=("upstreams",),
             )
         if self.role != "register" and self.networks:
-            raise wrong(
+            raise value_error(
                 f"a token with role {self.role} cannot be restricted to networks",
                 'remove this key, or set role = "register"',
                 at=("networks",),
@@ -100,36 +100,36 @@ class Admin(Section):
 
     noun = "[admin]"
 
-    address: Annotated[str, ListenAddress()] = restart(
+    address: Annotated[str, ListenAddress()] = restart_setting(
         "127.0.0.1:9900",
         "Address of the admin API. An address other than loopback or a Unix socket (created with"
         " mode 0660) requires tls and tokens.",
         "unix:/run/lb/admin.sock",
     )
-    tokens: Several[Token] = setting(
+    tokens: OneOrMany[Token] = setting(
         [],
         "Bearer tokens for the admin API. If none is configured, loopback clients can perform"
         " every operation that does not disclose secrets. If any is configured, all TCP clients"
         " need a token. Clients on a Unix socket never need one.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
-    tls: AdminTls | None = restart(
+    tls: AdminTls | None = restart_setting(
         None,
         "Serve the admin API over TLS. The certificate is reloaded when its files change.",
         {"cert": "a.pem", "key": "a.key"},
     )
-    client_ca: File | None = restart(
+    client_ca: File | None = restart_setting(
         None,
         "CA certificates (PEM file) for verifying the client certificates of admin API clients"
         " (mTLS). If unset, no client certificate is requested.",
         "ops-ca.pem",
     )
-    hosts: Several[Annotated[str, HostPattern()]] = setting(
+    hosts: OneOrMany[Annotated[str, HostPattern()]] = setting(
         [],
         "Additional host names under which browsers can access the admin API and the dashboard.",
         ["lb.example.com"],
     )
-    probe_address: Annotated[str, ListenAddress()] | None = restart(
+    probe_address: Annotated[str, ListenAddress()] | None = restart_setting(
         None,
         "Additional plain HTTP address that serves only /livez, /readyz and /metrics.",
         "0.0.0.0:9902",
@@ -137,18 +137,20 @@ class Admin(Section):
 
     @field_validator("tokens", mode="after")
     @classmethod
-    def _names_differ(cls, tokens: list[Token]) -> list[Token]:
+    def _check_token_names(cls, tokens: list[Token]) -> list[Token]:
         if len(tokens) > TOKENS_MAX:
-            raise wrong(f"too many tokens: {len(tokens)}", f"the maximum is {TOKENS_MAX}")
+            raise value_error(f"too many tokens: {len(tokens)}", f"the maximum is {TOKENS_MAX}")
         seen: set[str] = set()
         for index, token in enumerate(tokens):
             if token.name in seen:
-                raise wrong(f"{shown(token.name)} is listed twice", at=(str(index), "name"))
+                raise value_error(
+                    f"{quote_value(token.name)} is listed twice", at=(str(index), "name")
+                )
             seen.add(token.name)
         return tokens
 
     @model_validator(mode="after")
-    def _tls_fits(self) -> Admin:
+    def _check_client_ca(self) -> Admin:
         if self.client_ca and not self.tls:
-            raise wrong("client_ca has no effect without tls", "add tls", at=("client_ca",))
+            raise value_error("client_ca has no effect without tls", "add tls", at=("client_ca",))
         return self

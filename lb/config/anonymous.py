@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from lb.config.environment import names_variables
-from lb.config.plugin_refs import OWN as INTERNAL_PREFIX
-from lb.config.rollout import OWN as LOCAL_SECTIONS
+from lb.config.environment import has_variables
+from lb.config.plugin_refs import INTERNAL_PREFIX
+from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.toml_positions import PATH_PARTS_MAX, Path
 from lb.config.validate import is_file_name, is_plugin_file
 
@@ -34,25 +34,25 @@ def privileged_settings(value: Any, path: Path = ()) -> Iterator[str]:
 
     `value` is the parsed TOML of a rollout, before variables are replaced. It need not be valid.
     """
-    if reason := _reason(value, path):
+    if reason := _privilege_reason(value, path):
         yield f"{'.'.join(map(str, path))} {reason}"
     elif isinstance(value, dict | list):
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
             yield from privileged_settings(inner, (*path, key))
 
 
-def _reason(value: Any, path: Path) -> str:
+def _privilege_reason(value: Any, path: Path) -> str:
     if len(path) > PATH_PARTS_MAX:
         return "is nested too deeply"
     if path and str(path[-1]).startswith(INTERNAL_PREFIX):
         return "is an internal key"
     if path in _PRIVILEGED and value != []:
         return _PRIVILEGED[path]
-    return _reason_of_text(value, path) if isinstance(value, str) and value else ""
+    return _string_privilege_reason(value, path) if isinstance(value, str) and value else ""
 
 
-def _reason_of_text(text: str, path: Path) -> str:
-    if names_variables(text):
+def _string_privilege_reason(text: str, path: Path) -> str:
+    if has_variables(text):
         return "uses an environment variable"
     if is_file_name(path) or is_plugin_file(path, served=True):
         return "names a file or directory"

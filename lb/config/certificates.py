@@ -20,17 +20,17 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
 
 from lb.config.cross_checks import Finding
-from lb.config.permission_hints import cure
-from lb.config.schema import Certificate, Config, GroupTls
+from lb.config.permission_hints import permission_hint
+from lb.config.schema import Certificate, ClusterTls, Config
 from lb.config.toml_positions import Path
 from lb.errors import OperatorError
-from lb.net.tls import load_pair
-from lb.support.safe_open import excuse, read_named
+from lb.net.tls import load_cert_and_key
+from lb.support.safe_open import describe_read_error, read_regular_file
 
 BYTES_MAX: Final = 1024 * 1024  # Per file. A system CA bundle is about a quarter of this.
-LOOK_AGAIN: Final = 0.25  # seconds between rereads of a mismatched certificate and key
+REREAD_INTERVAL_S: Final = 0.25  # seconds between rereads of a mismatched certificate and key
 # OpenSSL reasons for a key mismatch. The second occurs if only one of the two is RSA.
-MISMATCHES: Final = frozenset({"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
+KEY_MISMATCH_REASONS: Final = frozenset({"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
 
 
 class BadCertificateError(OperatorError):
@@ -48,32 +48,32 @@ class BadCertificateError(OperatorError):
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class CertKeyPair:
     """
-    A certificate and its private key. `starts` and `ends` are Unix times in seconds.
+    A certificate and its private key. `not_before` and `not_after` are Unix times in seconds.
 
-    `missing` names the issuer whose intermediate certificate the file lacks, if any.
+    `missing_issuer` names the issuer whose intermediate certificate the file lacks, if any.
     """
 
     digest: str
     names: tuple[str, ...]
-    starts: float
-    ends: float
+    not_before: float
+    not_after: float
     pem: bytes = field(repr=False)
-    missing: str = ""
+    missing_issuer: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Bundle:
+class CaBundle:
     """A bundle of CA certificates."""
 
     digest: str
     pem: bytes = field(repr=False)
 
 
-def read_pair(cert: str, key: str) -> Pair:
+def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
     """Read a certificate chain and its private key. Raises BadCertificateError."""
-    chain, secret = _read(cert, key), _read(key, key=True)
+    chain, secret = _read_pem_file(cert, key), _read_pem_file(key, key=True)
     if b"ENCRYPTED" in secret:
         raise BadCertificateError(
             f"{key} is encrypted with a passphrase, which is not supported",
@@ -82,9 +82,9 @@ def read_pair(cert: str, key: str) -> Pair:
         )
     try:
         leaf, *others = x509.load_pem_x509_certificates(chain)
-        missing = "" if others else _issuer_elsewhere(leaf)
-        names, ends = _names(leaf), leaf.not_valid_after_utc.timestamp()
-        starts = leaf.not_valid_before_utc.timestamp()
+        missing = "" if others else _public_issuer_name(leaf)
+        names, not_after = _dns_names(leaf), leaf.not_valid_after_utc.timestamp()
+        not_before = leaf.not_valid_before_utc.timestamp()
     except ValueError:
         raise BadCertificateError(f"{cert} contains no PEM certificate") from None
     except (x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType) as error:
@@ -92,13 +92,13 @@ def read_pair(cert: str, key: str) -> Pair:
     if b"PRIVATE KEY-----" not in secret:
         raise BadCertificateError(f"{key} contains no PEM private key", key=True)
     pem = chain.rstrip() + b"\n" + secret
-    _fit(pem, cert, key)
-    return Pair(_digest(pem), names, starts, ends, pem, missing)
+    _check_key_matches(pem, cert, key)
+    return CertKeyPair(_digest(pem), names, not_before, not_after, pem, missing)
 
 
-def read_bundle(name: str) -> Bundle:
+def read_ca_bundle(name: str) -> CaBundle:
     """Read a PEM file of CA certificates. Raises BadCertificateError."""
-    content = _read(name)
+    content = _read_pem_file(name)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         found = x509.load_pem_x509_certificates(content)
@@ -107,27 +107,30 @@ def read_bundle(name: str) -> Bundle:
         context.load_verify_locations(cadata=pem)
     except (ValueError, ssl.SSLError):
         raise BadCertificateError(f"{name} contains no PEM certificates") from None
-    return Bundle(_digest(pem.encode()), pem.encode())
+    return CaBundle(_digest(pem.encode()), pem.encode())
 
 
-def pairs_of(config: Config) -> set[tuple[str, str]]:
+def cert_key_paths(config: Config) -> set[tuple[str, str]]:
     """Return the (certificate, key) paths for listeners, admin API, cluster and upstreams."""
-    shown = {
-        files for each in config.listener.values() for pair in each.tls for files in pair.files()
+    paths = {
+        files
+        for each in config.listener.values()
+        for pair in each.tls
+        for files in pair.file_pairs()
     }
-    shown |= {(each.cert, each.key) for each in (config.admin.tls, group_tls(config)) if each}
-    return shown | {
+    paths |= {(each.cert, each.key) for each in (config.admin.tls, cluster_tls(config)) if each}
+    return paths | {
         (each.tls.cert, each.tls.key) for each in config.upstream.values() if each.tls.cert
     }
 
 
-def group_tls(config: Config) -> GroupTls | None:
+def cluster_tls(config: Config) -> ClusterTls | None:
     """Return the cluster's mTLS settings, if any."""
     return config.cluster.tls if config.cluster else None
 
 
 def check_certificates(
-    config: Config, tree: Mapping[str, Any], patience: float, *, at_start: bool = False
+    config: Config, tree: Mapping[str, Any], retry_s: float, *, at_start: bool = False
 ) -> tuple[list[Finding], list[str]]:
     """
     Validate the config's certificate files and return (errors, warnings).
@@ -135,96 +138,104 @@ def check_certificates(
     Args:
         config: The validated config.
         tree: The config as written, used to locate errors.
-        patience: Seconds to keep rereading a mismatched certificate and key. This blocks.
+        retry_s: Seconds to keep rereading a mismatched certificate and key. This blocks.
         at_start: Downgrade errors to warnings, except for `cluster.tls`, so that one bad file does
             not keep unrelated traffic from being served.
     """
     if at_start:
-        wrong = list(_errors(config, tree))
+        errors = list(_find_errors(config, tree))
         return (
             [Finding(path, each.message, each.hint)
-             for path, each in wrong if path[:2] == ("cluster", "tls")],
-            [f"{each.message}: {_place(path)} runs without this file until it can be loaded"
-             for path, each in wrong if path[:2] != ("cluster", "tls")] + list(_oddities(config)),
+             for path, each in errors if path[:2] == ("cluster", "tls")],
+            [(f"{each.message}: {_format_section(path)} runs without this "
+              "file until it can be loaded")
+             for path, each in errors if path[:2] != ("cluster", "tls")]
+            + list(_find_warnings(config)),
         )  # fmt: skip
-    until = time.monotonic() + patience
+    deadline = time.monotonic() + retry_s
     while True:
-        findings, hopeful = [], False
-        for path, error in _errors(config, tree):
+        findings, retryable = [], False
+        for path, error in _find_errors(config, tree):
             findings.append(Finding(path, error.message, error.hint))
-            hopeful |= not error.match
-        if not hopeful or time.monotonic() >= until:
-            return findings, list(_oddities(config)) if not findings else []
-        time.sleep(LOOK_AGAIN)
+            retryable |= not error.match
+        if not retryable or time.monotonic() >= deadline:
+            return findings, list(_find_warnings(config)) if not findings else []
+        time.sleep(REREAD_INTERVAL_S)
 
 
-def _errors(config: Config, tree: Mapping[str, Any]) -> Iterator[tuple[Path, BadCertificateError]]:
+def _find_errors(
+    config: Config, tree: Mapping[str, Any]
+) -> Iterator[tuple[Path, BadCertificateError]]:
     for name, listener in config.listener.items():
-        several = isinstance(tree.get("listener", {}).get(name, {}).get("tls"), list)
+        is_list = isinstance(tree.get("listener", {}).get(name, {}).get("tls"), list)
         for index, pair in enumerate(listener.tls):
-            where: Path = ("listener", name, "tls", *([index] if several else []))
+            key_path: Path = ("listener", name, "tls", *([index] if is_list else []))
             try:
-                _judge(pair)
+                _validate_listener_cert(pair)
             except BadCertificateError as error:
-                yield (*where, "key" if error.key else "cert"), error
+                yield (*key_path, "key" if error.key else "cert"), error
         if listener.client_ca:
             try:
-                read_bundle(listener.client_ca)
+                read_ca_bundle(listener.client_ca)
             except BadCertificateError as error:
                 yield ("listener", name, "client_ca"), error
-    for path, cert, secret, authority, ca in _others(config):
+    for path, cert, secret, ca_setting, ca in _non_listener_cert_files(config):
         key = "cert"
         try:
             if cert:
-                read_pair(cert, secret)
-            key = authority
+                read_cert_and_key(cert, secret)
+            key = ca_setting
             if ca:
-                read_bundle(ca)
+                read_ca_bundle(ca)
         except BadCertificateError as error:
             yield (*path, "key" if error.key else key), error
 
 
-def _judge(pair: Certificate) -> None:
+def _validate_listener_cert(pair: Certificate) -> None:
     """Validate a listener certificate. ACME ones are skipped, as they may not exist yet."""
     if not pair.acme:
-        read_pair(pair.cert, pair.key)
+        read_cert_and_key(pair.cert, pair.key)
 
 
-def _others(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
+def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
     """Yield (table path, cert, key, name of the CA setting, CA file) outside listeners."""
     if tls := config.admin.tls:
         yield ("admin", "tls"), tls.cert, tls.key, "", None
         yield ("admin",), "", "", "client_ca", config.admin.client_ca
-    if group := group_tls(config):
-        yield ("cluster", "tls"), group.cert, group.key, "ca", group.ca
+    if cluster := cluster_tls(config):
+        yield ("cluster", "tls"), cluster.cert, cluster.key, "ca", cluster.ca
     if config.cluster and (store := config.cluster.store_tls):
         yield ("cluster", "store_tls"), store.cert, store.key, "ca", store.ca
     yield ("acme",), "", "", "ca", config.acme.ca
     for name, upstream in config.upstream.items():
-        where: Path = ("upstream", name, "tls")
-        yield where, upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
+        key_path: Path = ("upstream", name, "tls")
+        yield key_path, upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
 
 
-def _oddities(config: Config) -> Iterator[str]:
+def _find_warnings(config: Config) -> Iterator[str]:
     now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time
-    for cert, key in sorted(pairs_of(config)):
+    for cert, key in sorted(cert_key_paths(config)):
         try:
-            pair = read_pair(cert, key)
+            pair = read_cert_and_key(cert, key)
         except BadCertificateError:
-            continue  # Already reported by `_errors`.
-        if pair.ends <= now:
-            yield f"{cert} expired at {day_of(pair.ends)}, so clients will reject it: renew it"
-        if pair.starts > now:
-            yield f"{cert} is not valid yet according to this machine's clock"
-        if pair.missing:
+            continue  # Already reported by `_find_errors`.
+        if pair.not_after <= now:
             yield (
-                f"{cert} lacks the intermediate certificate of {pair.missing}, so clients such as"
+                f"{cert} expired at {format_utc_minute(pair.not_after)}, so "
+                "clients will reject it: renew it"
+            )
+        if pair.not_before > now:
+            yield f"{cert} is not valid yet according to this machine's clock"
+        if pair.missing_issuer:
+            yield (
+                f"{cert} lacks the intermediate certificate of "
+                f"{pair.missing_issuer}, so clients such as"
                 " curl and Java will reject it; use a file with the full chain, such as certbot's"
                 " fullchain.pem"
             )
         if os.stat(key).st_mode & 0o007:
             yield f"{key} is world-readable: restrict it with `chmod o=`"
-        tls = group_tls(config)
+        tls = cluster_tls(config)
         if tls is None or (tls.cert, tls.key) != (cert, key):
             continue
         names = pair.names
@@ -235,24 +246,24 @@ def _oddities(config: Config) -> Iterator[str]:
             )
 
 
-def _read(name: str, *beside: str, key: bool = False) -> bytes:
-    """Return a file's content. `beside` are related files to include in a permissions hint."""
+def _read_pem_file(name: str, *related: str, key: bool = False) -> bytes:
+    """Return a file's content. `related` are related files to include in a permissions hint."""
     try:
-        content = read_named(name, BYTES_MAX)
+        content = read_regular_file(name, BYTES_MAX)
     except OSError as error:
         raise BadCertificateError(
-            f"{name}: {excuse(error)}", cure(error, name, *beside), key=key
+            f"{name}: {describe_read_error(error)}", permission_hint(error, name, *related), key=key
         ) from None
     if len(content) > BYTES_MAX:
         raise BadCertificateError(f"{name} is larger than 1 MiB", key=key)
     return content
 
 
-def _fit(pem: bytes, cert: str, key: str) -> None:
+def _check_key_matches(pem: bytes, cert: str, key: str) -> None:
     try:
-        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
+        load_cert_and_key(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
     except ssl.SSLError as error:
-        if error.reason in MISMATCHES:
+        if error.reason in KEY_MISMATCH_REASONS:
             raise BadCertificateError(
                 f"private key {key} does not match certificate {cert}",
                 "check the key, and that the certificate comes before its chain in the file",
@@ -267,7 +278,7 @@ def _fit(pem: bytes, cert: str, key: str) -> None:
         ) from None
 
 
-def _names(leaf: x509.Certificate) -> tuple[str, ...]:
+def _dns_names(leaf: x509.Certificate) -> tuple[str, ...]:
     """Return the DNS subject alternative names, or the common name if there is no SAN."""
     try:
         extension = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -277,7 +288,7 @@ def _names(leaf: x509.Certificate) -> tuple[str, ...]:
     return tuple(name.lower() for name in extension.value.get_values_for_type(x509.DNSName))
 
 
-def _issuer_elsewhere(leaf: x509.Certificate) -> str:
+def _public_issuer_name(leaf: x509.Certificate) -> str:
     """
     Return the issuer's name if the certificate has an HTTP caIssuers URL, as public ones do.
 
@@ -287,22 +298,22 @@ def _issuer_elsewhere(leaf: x509.Certificate) -> str:
         access = leaf.extensions.get_extension_for_class(x509.AuthorityInformationAccess).value
     except x509.ExtensionNotFound:
         return ""
-    on_the_web = any(
+    has_http_url = any(
         each.access_method == AuthorityInformationAccessOID.CA_ISSUERS
         and str(each.access_location.value).startswith("http")
         for each in access
     )
-    return f'"{leaf.issuer.rfc4514_string()}"' if on_the_web else ""
+    return f'"{leaf.issuer.rfc4514_string()}"' if has_http_url else ""
 
 
 def _digest(content: bytes) -> str:
     return blake2b(content, digest_size=16).hexdigest()
 
 
-def day_of(when: float) -> str:
+def format_utc_minute(when: float) -> str:
     """Format a Unix time as a UTC date and time."""
     return datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
-def _place(path: Path) -> str:
+def _format_section(path: Path) -> str:
     return ".".join(map(str, path[:2]))

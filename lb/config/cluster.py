@@ -7,27 +7,34 @@ from typing import Annotated, Any, Literal
 
 from pydantic import model_validator
 
-from lb.config.addresses import BadAddressError, backend_address, listen_address
+from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.secrets import PlainSecret, SharedSecrets
-from lb.config.section import File, Named, Section, Several, restart, setting
+from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
 from lb.config.store import StoreTls, StoreUrl
-from lb.config.value_types import Kind, ListenAddress, Whole, is_number, shown, wrong
-from lb.model import ElectionRule
+from lb.config.value_types import (
+    Integer,
+    ListenAddress,
+    ValueType,
+    is_number,
+    quote_value,
+    value_error,
+)
+from lb.model import ElectionAlgorithm
 
 VOTERS_MAX = 7
 
 
 @dataclass(frozen=True, slots=True)
-class GroupListen(ListenAddress):
+class ClusterListenAddress(ListenAddress):
     """The cluster listen address. It must be TCP, as other members are on other machines."""
 
-    words = 'address, such as "10.0.0.1:9901" or ":9901"'
+    description = 'address, such as "10.0.0.1:9901" or ":9901"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse a listen address, rejecting Unix sockets."""
-        text = ListenAddress.read(self, value)
-        if listen_address(text).path:
-            raise wrong(
+        text = ListenAddress.parse(self, value)
+        if parse_listen_address(text).path:
+            raise value_error(
                 "the cluster address must be a TCP address, not a Unix socket",
                 'for example "127.0.0.1:9901"',
             )
@@ -35,46 +42,48 @@ class GroupListen(ListenAddress):
 
 
 @dataclass(frozen=True, slots=True)
-class MemberAddress(Kind):
+class MemberAddress(ValueType):
     """The address at which other members reach a member."""
 
-    words = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
+    description = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse `host:port`."""
         if is_number(value):
-            raise wrong(f"{shown(value)} is not an address", 'for example "10.0.0.2:9901"')
+            raise value_error(
+                f"{quote_value(value)} is not an address", 'for example "10.0.0.2:9901"'
+            )
         try:
-            address = backend_address(self.text(value))
+            address = parse_backend_address(self.require_str(value))
         except BadAddressError as error:
             hint = error.hint.replace(":80", ":9901")
-            raise wrong(str(error), hint) from None
+            raise value_error(str(error), hint) from None
         if address.path or address.secure:
-            raise wrong(
-                f"{shown(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
+            raise value_error(
+                f"{quote_value(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
             )
         return str(address)
 
 
 @dataclass(frozen=True, slots=True)
-class Voter(Kind):
+class Voter(ValueType):
     """Whether this instance votes."""
 
-    words = 'true, false or "auto"'
+    description = 'true, false or "auto"'
 
-    def read(self, value: object) -> bool | str:
+    def parse(self, value: object) -> bool | str:
         """Parse a boolean, the string "true" or "false", or "auto"."""
         if isinstance(value, bool) or value == "auto":
             return value
         if value in ("true", "false"):
             return value == "true"
-        raise wrong(f'{shown(value)} is not true, false or "auto"')
+        raise value_error(f'{quote_value(value)} is not true, false or "auto"')
 
     def schema(self) -> dict[str, Any]:
         return {"enum": [True, False, "auto"]}
 
 
-class GroupTls(Section):
+class ClusterTls(Section):
     """Mutual TLS (mTLS) between cluster members."""
 
     noun = "[cluster] tls"
@@ -94,40 +103,40 @@ class GroupTls(Section):
     )
 
 
-class Group(Section):
+class Cluster(Section):
     """Clustering: replicate the backends and their state between instances."""
 
     noun = "[cluster]"
 
-    listen: Annotated[str, GroupListen()] = restart(
+    listen: Annotated[str, ClusterListenAddress()] = restart_setting(
         ...,
         "Address on which this instance accepts connections from other cluster members.",
         "10.0.0.1:9901",
     )
-    members: dict[Named, Annotated[str, MemberAddress()]] = restart(
+    members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_setting(
         {},
         "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
         " address at which the other members reach it.",
         {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
     )
-    join: Several[Annotated[str, MemberAddress()]] = restart(
+    join: OneOrMany[Annotated[str, MemberAddress()]] = restart_setting(
         [],
         "Addresses of members of an existing cluster to join. Use it instead of `members` or in"
         " addition to it.",
         ["10.0.0.2:9901"],
     )
-    voter: Annotated[Literal["auto"] | bool, Voter()] = restart(
+    voter: Annotated[Literal["auto"] | bool, Voter()] = restart_setting(
         "auto",
         'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
         " has fewer voters than `voters`.",
         False,
     )
-    voters: Annotated[int, Whole(1, VOTERS_MAX)] = restart(
+    voters: Annotated[int, Integer(1, VOTERS_MAX)] = restart_setting(
         3,
         "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
         " tolerate two.",
     )
-    election: ElectionRule | None = setting(
+    election: ElectionAlgorithm | None = setting(
         None,
         'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
         " running cluster switches once the config files of all members specify the same"
@@ -154,7 +163,7 @@ class Group(Section):
         "Connect to the external store over TLS.",
         {"ca": "store-ca.pem", "cert": "a.pem", "key": "a.key"},
     )
-    tls: GroupTls | None = setting(
+    tls: ClusterTls | None = setting(
         None,
         "Authenticate cluster members with mutual TLS (mTLS). Certificates are reloaded when their"
         " files change.",
@@ -181,20 +190,20 @@ class Group(Section):
         return "secret" if self.secret or self.secret_file else "none"
 
     @model_validator(mode="after")
-    def _others_are_known(self) -> Group:
+    def _check_membership(self) -> Cluster:
         if self.store is None and not self.members and not self.join:
-            raise wrong(
+            raise value_error(
                 "[cluster] requires members, join or store to find the other members",
                 'add members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }',
             )
         if self.store is not None and self.join:
-            raise wrong(
+            raise value_error(
                 "join cannot be used with store, because the store records the members",
                 "remove join",
                 at=("join",),
             )
         if self.voters % 2 == 0:
-            raise wrong(
+            raise value_error(
                 f"voters (the number of members that elect the leader) must be odd: {self.voters} "
                 f"voters tolerate no more failures than {self.voters - 1}",
                 f"use {self.voters - 1} or {self.voters + 1}",
@@ -203,8 +212,8 @@ class Group(Section):
         seen: dict[str, str] = {}
         for name, address in self.members.items():
             if address in seen:
-                raise wrong(
-                    f"{shown(address)} is already the address of member {seen[address]}",
+                raise value_error(
+                    f"{quote_value(address)} is already the address of member {seen[address]}",
                     "each member needs its own address",
                     at=("members", name),
                 )

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from lb.config.value_types import without_password
+from lb.config.value_types import redact_password
 from lb.errors import ExitCode, OperatorError
-from lb.support.sanitize import printable
+from lb.support.sanitize import sanitize
 
 PROBLEMS_MAX = 100  # A garbage file has endless errors; only this many are listed.
 SOURCE_COLUMNS_MAX = 160  # Longer quoted lines are trimmed around the error.
@@ -34,7 +34,7 @@ class Problem:
 
     def __post_init__(self) -> None:
         for name in ("file", "message", "hint"):  # These may quote untrusted input.
-            object.__setattr__(self, name, printable(without_password(getattr(self, name))))
+            object.__setattr__(self, name, sanitize(redact_password(getattr(self, name))))
 
     def __str__(self) -> str:
         if self.line == 0:
@@ -42,13 +42,13 @@ class Problem:
             return f"{self.file}: error: {self.message}{hint}"
         source, before = self.source_line, (self.at or self.column) - 1
         # Preserve tabs, so that the caret lines up.
-        pad = "".join("\t" if letter == "\t" else " " for letter in source[:before])
+        pad = "".join("\t" if char == "\t" else " " for char in source[:before])
         width = max(1, min(self.width, len(source) - before))
-        marks = f"{'^' * width} {self.hint}".rstrip()
+        carets = f"{'^' * width} {self.hint}".rstrip()
         return (
             f"{self.file}:{self.line}:{self.column}: error: {self.message}\n"
             f"{self.line:>5} | {source}\n"
-            f"      | {pad}{marks}"
+            f"      | {pad}{carets}"
         )
 
 
@@ -63,16 +63,16 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
         assert found, "internal error: a config error lists no problem"
         self.problems = found[:PROBLEMS_MAX]
         self.count = max(count, len(found))
-        super().__init__(render(self.problems, self.count))
+        super().__init__(format_problems(self.problems, self.count))
 
     @property
-    def brief(self) -> str:
+    def summary(self) -> str:
         """A one-line summary: the first error and the number of others."""
         first = str(self.problems[0]).partition("\n")[0].replace(": error: ", ": ")
         more = self.count - 1
         return first + (f" (and {more} more: see lb check)" if more else "")
 
-    def as_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the JSON form used by the parser process and `POST /v1/config/reload`."""
         return {
             "errors": [asdict(problem) for problem in self.problems],
@@ -81,11 +81,11 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
         }
 
     @classmethod
-    def from_plain(cls, plain: dict[str, Any]) -> ConfigErrors:
-        return cls((Problem(**problem) for problem in plain["errors"]), plain["count"])
+    def from_dict(cls, data: dict[str, Any]) -> ConfigErrors:
+        return cls((Problem(**problem) for problem in data["errors"]), data["count"])
 
 
-def render(problems: Iterable[Problem], count: int) -> str:
+def format_problems(problems: Iterable[Problem], count: int) -> str:
     """Format the errors one after another, followed by the total count."""
     lines = [str(problem) for problem in problems]
     if count > len(lines):
@@ -94,7 +94,7 @@ def render(problems: Iterable[Problem], count: int) -> str:
     return "\n".join(lines)
 
 
-def excerpt(source: str, column: int) -> tuple[str, int]:
+def trim_source_line(source: str, column: int) -> tuple[str, int]:
     """
     Trim a long line around `column`, and return the excerpt and the column within it.
 
@@ -105,5 +105,5 @@ def excerpt(source: str, column: int) -> tuple[str, int]:
         start = max(0, min(column - 1 - SOURCE_COLUMNS_MAX // 2, len(source) - SOURCE_COLUMNS_MAX))
     lead = "..." if start else ""
     text = source[start : start + SOURCE_COLUMNS_MAX]
-    clean = "".join(letter if letter.isprintable() or letter == "\t" else "?" for letter in text)
+    clean = "".join(char if char.isprintable() or char == "\t" else "?" for char in text)
     return lead + clean, column - start + len(lead)

@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, get_origin
 
-from lb.config import toml_writer as toml
+from lb.config import toml_writer
 from lb.config.schema import Config
-from lb.config.secrets import MARKED, unmarked
+from lb.config.secrets import DUMP_DIGESTS, strip_fingerprints
 from lb.config.section import needs_restart
 from lb.config.validate import section_at
 
-TOKENS = "admin.tokens"
-CODE = "plugins.code"
-WRITTEN_MAX = 200  # characters of a value that are quoted in a change
+TOKENS_KEY = "admin.tokens"
+CODE_KEY = "plugins.code"
+VALUE_CHARS_MAX = 200  # characters of a value that are quoted in a change
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,17 +22,18 @@ class ConfigDiff:
     """
     Changes that a reload applies (`changed`), and those that need a restart or `lb upgrade`.
 
-    `about` maps each line of `changed` that concerns a backend to (upstream, backend key).
+    `backend_by_line` maps each line of `changed` that concerns a backend to (upstream, backend
+    key).
     """
 
     changed: list[str] = field(default_factory=list)
     needs_restart: list[str] = field(default_factory=list)
-    about: dict[str, tuple[str, str]] = field(default_factory=dict)
+    backend_by_line: dict[str, tuple[str, str]] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
         return bool(self.changed or self.needs_restart)
 
-    def as_plain(self) -> dict[str, list[str]]:
+    def to_dict(self) -> dict[str, list[str]]:
         """Return the diff as JSON-compatible values."""
         return {"changed": self.changed, "needs_restart": self.needs_restart}
 
@@ -40,112 +41,114 @@ class ConfigDiff:
 def diff(old: Config, new: Config) -> ConfigDiff:
     """Compare two configurations, key by key, in the order of the schema."""
     changes = ConfigDiff()
-    before, after = (each.model_dump(mode="json", context=MARKED) for each in (old, new))
-    guarded = security_changes(old, new)
+    before, after = (each.model_dump(mode="json", context=DUMP_DIGESTS) for each in (old, new))
+    auth_keys = auth_restart_keys(old, new)
     for key, field_info in Config.model_fields.items():
         if key == "upstream_defaults":
             continue  # Its effects appear in the individual upstreams.
         if get_origin(field_info.annotation) is dict:
-            for words, about in _named(key, before[key], after[key]):
-                changes.changed.append(words)
-                if about is not None:
-                    changes.about[words] = about
+            for line, backend in _diff_named_tables(key, before[key], after[key]):
+                changes.changed.append(line)
+                if backend is not None:
+                    changes.backend_by_line[line] = backend
             continue
-        for path, words in _values(key, before[key], after[key]):
-            if _needs_restart(path) or (guarded and path.startswith(guarded)):
-                changes.needs_restart.append(words)
+        for path, line in _diff_values(key, before[key], after[key]):
+            if _needs_restart(path) or (auth_keys and path.startswith(auth_keys)):
+                changes.needs_restart.append(line)
             else:
-                changes.changed.append(words)
+                changes.changed.append(line)
     return changes
 
 
-def _named(
-    what: str, old: Mapping[str, Any], new: Mapping[str, Any]
+def _diff_named_tables(
+    section: str, old: Mapping[str, Any], new: Mapping[str, Any]
 ) -> Iterator[tuple[str, tuple[str, str] | None]]:
     for name in sorted(old.keys() | new.keys()):
         if name not in old:
-            yield f"{what}.{name} added", None
+            yield f"{section}.{name} added", None
         elif name not in new:
-            yield f"{what}.{name} removed", None
+            yield f"{section}.{name} removed", None
         else:
             before, after = dict(old[name]), dict(new[name])
             backends = before.pop("backends", None), after.pop("backends", None)
-            for _, words in _values(f"{what}.{name}", before, after):
-                yield words, None
-            for words, key in _backends(f"{what}.{name}.backends", *backends):
-                yield words, None if key is None else (name, key)
+            for _, line in _diff_values(f"{section}.{name}", before, after):
+                yield line, None
+            for line, key in _diff_backends(f"{section}.{name}.backends", *backends):
+                yield line, None if key is None else (name, key)
 
 
-def _values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
+def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """Yield (key path, description) per difference, recursing into tables that both have."""
     if old == new:
         return
-    if path == TOKENS:
-        yield from _tokens(old, new)
-    elif path == CODE:
-        yield from _code(old, new)
+    if path == TOKENS_KEY:
+        yield from _diff_tokens(old, new)
+    elif path == CODE_KEY:
+        yield from _diff_plugin_code(old, new)
     elif isinstance(old, dict) and isinstance(new, dict):
         for key in [*old, *(key for key in new if key not in old)]:
-            yield from _values(f"{path}.{key}", old.get(key), new.get(key))
+            yield from _diff_values(f"{path}.{key}", old.get(key), new.get(key))
     elif old is None:
-        yield path, f"{path} set to {_written(new)}"
+        yield path, f"{path} set to {_format_value(new)}"
     elif new is None:
         yield path, f"{path} no longer set"
     else:
-        yield path, f"{path} {_written(old)} -> {_written(new)}"
+        yield path, f"{path} {_format_value(old)} -> {_format_value(new)}"
 
 
-def _tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    before, after = ({each["name"]: each for each in several} for several in (old, new))
+def _diff_tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
+    before, after = ({each["name"]: each for each in tokens} for tokens in (old, new))
     for name in [*before, *(name for name in after if name not in before)]:
         if name not in after:
-            yield TOKENS, f"{TOKENS} - {name}"
+            yield TOKENS_KEY, f"{TOKENS_KEY} - {name}"
         elif name not in before:
-            yield TOKENS, f"{TOKENS} + {name}"
+            yield TOKENS_KEY, f"{TOKENS_KEY} + {name}"
         else:
-            for path, words in _values(f"{TOKENS} {name}", before[name], after[name]):
+            for path, line in _diff_values(f"{TOKENS_KEY} {name}", before[name], after[name]):
                 is_secret = path.endswith(".token")
-                yield TOKENS, f"{TOKENS} {name}: token changed" if is_secret else words
+                yield TOKENS_KEY, f"{TOKENS_KEY} {name}: token changed" if is_secret else line
 
 
-def _code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
+def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """Describe code changes. "health_check:greeting" is a health check, and "tea" a plugin."""
     for name in [*old, *(name for name in new if name not in old)]:
         if old.get(name) != new.get(name):
-            kind, _, own = name.rpartition(":")
-            what = "removed" if name not in new else "added" if name not in old else "has new code"
-            yield CODE, f"{kind.replace('_', ' ') or 'plugin'} {own} {what}"
+            kind, _, short_name = name.rpartition(":")
+            change = (
+                "removed" if name not in new else "added" if name not in old else "has new code"
+            )
+            yield CODE_KEY, f"{kind.replace('_', ' ') or 'plugin'} {short_name} {change}"
 
 
-def _backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | None]]:
+def _diff_backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | None]]:
     if old is None or new is None:
         if old is not None:
             yield f"{path} no longer set: the config file no longer manages these backends", None
         elif new is not None:
             yield f"{path} set: {len(new)} listed", None
         return
-    before = {_key(backend): backend for backend in old}
-    after = {_key(backend): backend for backend in new}
+    before = {_backend_key(backend): backend for backend in old}
+    after = {_backend_key(backend): backend for backend in new}
     for key in [*before, *(key for key in after if key not in before)]:
         if key not in after:
             yield f"{path} - {key}", key
         elif key not in before:
             yield f"{path} + {key}", key
         else:
-            for _, words in _values(f"{path} {key}", before[key], after[key]):
-                yield words.replace(f"{path} {key}.", f"{path} {key}: "), key
+            for _, line in _diff_values(f"{path} {key}", before[key], after[key]):
+                yield line.replace(f"{path} {key}.", f"{path} {key}: "), key
 
 
-def _key(backend: Mapping[str, Any]) -> str:
+def _backend_key(backend: Mapping[str, Any]) -> str:
     return str(backend["name"] or backend["address"])
 
 
-def _written(value: Any) -> str:
-    text = unmarked(toml.value(value))
-    return text if len(text) <= WRITTEN_MAX else f"{text[:WRITTEN_MAX]}..."
+def _format_value(value: Any) -> str:
+    text = strip_fingerprints(toml_writer.format_value(value))
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
 
 
-def security_changes(old: Config, new: Config) -> tuple[str, ...]:
+def auth_restart_keys(old: Config, new: Config) -> tuple[str, ...]:
     """
     Return the `[cluster]` keys that need a restart because the authentication mode changes.
 

@@ -10,7 +10,7 @@ from lb.config.schema import Config
 FIELDS: Final = ("address", "weight", "state", "backup")
 
 
-def live_differences(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> list[str]:
+def find_backend_drift(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> list[str]:
     """
     Return one line per difference. `upstreams` has the format of the admin API.
 
@@ -21,45 +21,47 @@ def live_differences(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> 
         configured = config.upstream.get(upstream["name"])
         if configured is None or configured.backends is None:
             continue
-        said = {each.key: each for each in configured.backends}
+        declared = {each.key: each for each in configured.backends}
         live = {each["name"] or each["address"]: each for each in upstream["backends"]}
-        where = f"upstream.{upstream['name']}.backends"
+        prefix = f"upstream.{upstream['name']}.backends"
         for key, backend in live.items():
-            in_file = said.get(key)
+            in_file = declared.get(key)
             if in_file is None:
                 if backend["ttl"] is None:
                     lines.append(
-                        f"{where} {key}: in the running instance, but not in the config"
-                        f" file{_by(backend)}"
+                        f"{prefix} {key}: in the running instance, but not in the config"
+                        f" file{_format_changed_by(backend)}"
                     )
                 continue
             # The file has no `state` key, so a listed backend is expected to be active.
-            wanted = {name: getattr(in_file, name, "active") for name in FIELDS}
+            expected = {name: getattr(in_file, name, "active") for name in FIELDS}
             lines += [
-                f"{where} {key}: {name} is {_word(backend[name])} in the running instance, but"
-                f" {_word(wanted[name])} in the config file{_by(backend)}"
+                f"{prefix} {key}: {name} is {_format_value(backend[name])} in "
+                "the running instance, but"
+                f" {_format_value(expected[name])} in the config file{_format_changed_by(backend)}"
                 for name in FIELDS
-                if backend[name] != wanted[name]
+                if backend[name] != expected[name]
             ]
         lines += [
-            f"{where} {key}: in the config file, but not in the running instance"
-            for key in said
+            f"{prefix} {key}: in the config file, but not in the running instance"
+            for key in declared
             if key not in live
         ]
     return lines
 
 
-def _word(value: object) -> str:
+def _format_value(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _by(backend: Mapping[str, Any]) -> str:
+def _format_changed_by(backend: Mapping[str, Any]) -> str:
     """Describe who last changed a backend."""
     if backend["changed"] is None:
         return ""
     by = backend["changed"]["by"]
-    who = by["token"] or by["member"] or "an unknown user"
+    actor = by["token"] or by["member"] or "an unknown user"
     note = f": {by['note']}" if by["note"] else ""
     return (
-        f" (changed by {who} via {by['source']} at revision {backend['changed']['revision']}{note})"
+        f" (changed by {actor} via {by['source']} at revision "
+        f"{backend['changed']['revision']}{note})"
     )

@@ -10,72 +10,74 @@ from dataclasses import dataclass
 _VARIABLE = re.compile(
     r"\$\$(?=\{)|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}|\$\{[^}]*\}?"
 )
-NAMED = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
+VARIABLE_REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 
 
 @dataclass(frozen=True, slots=True)
-class Unset:
+class UnresolvedVariable:
     """A variable reference that could not be expanded, and the reason."""
 
-    written: str
+    reference: str
     message: str
     hint: str
 
 
-def replace(text: str, environ: Mapping[str, str]) -> tuple[str, list[Unset]]:
+def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[UnresolvedVariable]]:
     """
     Return the expanded text and the references that failed, which are left unchanged.
 
     A default also applies if the variable is set but empty.
     """
-    unset: list[Unset] = []
+    unset: list[UnresolvedVariable] = []
 
-    def value(found: re.Match[str]) -> str:
-        written, name, default = found[0], found["name"], found["default"]
-        if written == "$$":
+    def substitute(found: re.Match[str]) -> str:
+        reference, name, default = found[0], found["name"], found["default"]
+        if reference == "$$":
             return "$"
         if name is None:
             # Do not quote the text: it may be a secret that happens to contain "${".
             hint = 'write "$${" for a literal "${", or a variable such as "${PORT:-80}"'
             unset.append(
-                Unset(written, '"${" is not followed by a valid variable name and "}"', hint)
+                UnresolvedVariable(
+                    reference, '"${" is not followed by a valid variable name and "}"', hint
+                )
             )
-            return written
+            return reference
         current = environ.get(name)
         if current is None and default is None:
             unset.append(
-                Unset(
-                    written,
+                UnresolvedVariable(
+                    reference,
                     f"environment variable {name} is not set",
                     f'set it, or give a default: "${{{name}:-...}}"',
                 )
             )
-            return written
-        if current is not None and not _is_text(current):
+            return reference
+        if current is not None and not _is_valid_utf8(current):
             unset.append(
-                Unset(
-                    written,
+                UnresolvedVariable(
+                    reference,
                     f"environment variable {name} is not valid UTF-8",
                     "set it to a UTF-8 value",
                 )
             )
-            return written
+            return reference
         return (current or default or "") if default is not None else (current or "")
 
-    return (_VARIABLE.sub(value, text), unset) if "${" in text else (text, unset)
+    return (_VARIABLE.sub(substitute, text), unset) if "${" in text else (text, unset)
 
 
-def names_variables(text: str) -> bool:
+def has_variables(text: str) -> bool:
     """Whether `text` references an environment variable."""
     return any(found["name"] is not None for found in _VARIABLE.finditer(text))
 
 
-def values_in(text: str, environ: Mapping[str, str]) -> Iterator[str]:
+def variable_values(text: str, environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the value of each environment variable that `text` references."""
     for found in _VARIABLE.finditer(text):
         if found["name"] is not None:
             yield environ.get(found["name"], "")
 
 
-def _is_text(value: str) -> bool:
-    return not any("\ud800" <= letter <= "\udfff" for letter in value)
+def _is_valid_utf8(value: str) -> bool:
+    return not any("\ud800" <= char <= "\udfff" for char in value)

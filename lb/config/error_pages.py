@@ -8,14 +8,14 @@ from typing import Final
 from lb.config.cross_checks import Finding
 from lb.config.schema import Config
 from lb.config.toml_positions import Path
-from lb.plugin.loader import digest_of
-from lb.support.safe_open import read_named, read_public
+from lb.plugin.loader import source_digest
+from lb.support.safe_open import read_public_file, read_regular_file
 
 PAGE_BYTES_MAX: Final = 64 * 1024
 
 
 @dataclass(slots=True)
-class PagesRead:
+class ErrorPagesResult:
     """`config` includes the pages if `findings` is empty. `files` maps paths to contents."""
 
     config: Config
@@ -23,15 +23,15 @@ class PagesRead:
     files: dict[str, bytes] = field(default_factory=dict)
 
 
-def read_pages(config: Config, *, rolled_out: bool = False) -> PagesRead:
+def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesResult:
     """
     Read the listeners' error pages, whose paths must already be absolute.
 
     Any authorised admin API client can send a rollout, so a rollout may only name world-readable
     files.
     """
-    read_file = read_public if rolled_out else read_named
-    read = PagesRead(config)
+    read_file = read_public_file if rolled_out else read_regular_file
+    result = ErrorPagesResult(config)
     listeners = {}
     for name, listener in config.listener.items():
         pages = {}
@@ -40,13 +40,13 @@ def read_pages(config: Config, *, rolled_out: bool = False) -> PagesRead:
                 page = read_file(file, PAGE_BYTES_MAX)
                 if len(page) > PAGE_BYTES_MAX:
                     raise ValueError(f"the error page is larger than {PAGE_BYTES_MAX // 1024} KiB")
-                pages[status] = {"digest": digest_of(page), "text": page.decode()}
-                read.files[file] = page
+                pages[status] = {"digest": source_digest(page), "text": page.decode()}
+                result.files[file] = page
             except (OSError, ValueError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
                 path: Path = ("listener", name, "error_pages", status)
-                read.findings.append(Finding(path, f"{file}: {reason}"))
+                result.findings.append(Finding(path, f"{file}: {reason}"))
         listeners[name] = listener.model_copy(update={"pages": pages}) if pages else listener
-    if read.files and not read.findings:
-        read.config = config.model_copy(update={"listener": listeners})
-    return read
+    if result.files and not result.findings:
+        result.config = config.model_copy(update={"listener": listeners})
+    return result

@@ -13,12 +13,12 @@ DEFAULT_FILES = ("lb.toml", "/etc/lb/lb.toml")
 
 def find_config(given: str | None, environ: Mapping[str, str]) -> str:
     """Return `given`, else $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml. Raises UsageError."""
-    named = given or environ.get("LB_CONFIG")
-    if named:
-        return named
+    explicit = given or environ.get("LB_CONFIG")
+    if explicit:
+        return explicit
     for path in DEFAULT_FILES:
         if os.path.exists(path):
-            if _is_planted(path):
+            if _is_untrusted(path):
                 raise UsageError(
                     f"{os.path.abspath(path)} is owned by another user and is in a world-writable"
                     " directory",
@@ -39,7 +39,7 @@ def state_directory(environ: Mapping[str, str]) -> str:
     return os.path.join(os.path.abspath(home), "accord-lb")
 
 
-def _is_planted(path: str) -> bool:
+def _is_untrusted(path: str) -> bool:
     """Whether another non-root user owns this file in a world-writable directory like /tmp."""
-    folder = os.stat(os.path.dirname(os.path.abspath(path)))
-    return bool(folder.st_mode & stat.S_IWOTH) and os.stat(path).st_uid not in (0, os.geteuid())
+    directory = os.stat(os.path.dirname(os.path.abspath(path)))
+    return bool(directory.st_mode & stat.S_IWOTH) and os.stat(path).st_uid not in (0, os.geteuid())

@@ -15,156 +15,160 @@ from lb.config.addresses import is_host_name
 from lb.config.value_types import (
     NAME,
     Choice,
-    Kind,
-    as_whole,
+    ValueType,
+    coerce_int,
+    did_you_mean,
     is_number,
-    nearest,
-    shown,
-    write,
-    wrong,
+    quote_value,
+    suggest,
+    value_error,
 )
 from lb.errors import ClientError
-from lb.http.routing import normal_pattern
-from lb.net.ip import unmapped_network
-from lb.renames import HOST_HEADER_VALUES, renamed
+from lb.http.routing import normalise_pattern
+from lb.net.ip import unmap_ipv4_network
+from lb.renames import HOST_HEADER_VALUES, rename_message
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {
     "".join(sorted(name)): name
     for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE")
 }
-NO_METHODS = ("CONNECT", "PRI")  # never forwarded
+FORBIDDEN_METHODS = ("CONNECT", "PRI")  # never forwarded
 TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _PATH = re.compile(r"/[!-~]*")
-_IN_PATHS = "%/:@!$&'()*+,;=~?"
+_PATH_SAFE_CHARS = "%/:@!$&'()*+,;=~?"
 # Text that may precede a pasted path: `GET `, `https://a.example`, `./`.
 _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
 _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik's rule syntax
-_RULE_MARKS = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
+_RULE_PREFIXES = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
-_FILLED = re.compile(
+_PLACEHOLDER = re.compile(
     r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b"
 )
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
-_RATE_MEANT = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
+_LOOSE_RATE = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
 _RATE_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 NUMBER_MAX = 1e15
-MISSPELT = 0.75  # Names this similar to a built-in option are typos, not plugins.
+TYPO_CUTOFF = 0.75  # Names this similar to a built-in option are typos, not plugins.
 _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
 
 
 @dataclass(frozen=True, slots=True)
-class OrPlugin(Kind):
+class ChoiceOrPlugin(ValueType):
     """A built-in keyword, or a name that a plugin defines."""
 
     options: tuple[str, ...]
-    also: tuple[tuple[str, str], ...] = ()
+    aliases: tuple[tuple[str, str], ...] = ()
 
     def describe(self) -> str:
-        return f"{Choice(self.options, self.also).describe()}, or a name defined by a plugin"
+        return f"{Choice(self.options, self.aliases).describe()}, or a name defined by a plugin"
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse a keyword or name. Whether a plugin defines the name is checked later."""
-        text = dict(self.also).get(self.text(value), self.text(value))
+        text = dict(self.aliases).get(self.require_str(value), self.require_str(value))
         if text in self.options:
             return text
-        misspelt = get_close_matches(text, self.options, n=1, cutoff=MISSPELT)
+        misspelt = get_close_matches(text, self.options, n=1, cutoff=TYPO_CUTOFF)
         if misspelt or NAME.fullmatch(text) is None:
-            return str(Choice(self.options, self.also).read(value))
+            return str(Choice(self.options, self.aliases).parse(value))
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class UrlPath(Kind):
+class UrlPath(ValueType):
     """A URL path, which may have a query string if `query` is set."""
 
     query: bool = False
-    words = 'URL path, such as "/healthz"'
+    description = 'URL path, such as "/healthz"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept a path as it would appear in a request line."""
-        text = self.text(value)
+        text = self.require_str(value)
         if not _PATH.fullmatch(text) or "#" in text:
             path = _BEFORE_PATH.sub("", text.strip(), 1).partition("#")[0]
-            path = quote("/" + path, safe=_IN_PATHS)
-            raise wrong(f"{shown(text)} is not a path", write(path) if text else 'for example "/x"')
+            path = quote("/" + path, safe=_PATH_SAFE_CHARS)
+            raise value_error(
+                f"{quote_value(text)} is not a path", suggest(path) if text else 'for example "/x"'
+            )
         path, mark, _ = text.partition("?")
         if mark and not self.query:
-            raise wrong("this path must not have a query string", write(path))
+            raise value_error("this path must not have a query string", suggest(path))
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class PathPattern(Kind):
+class PathPattern(ValueType):
     """A route's path pattern: a prefix, `=` and an exact path, or `~` and a regex."""
 
-    words = 'path pattern, such as "/v1/", "=/x" or "~^/x$"'
+    description = 'path pattern, such as "/v1/", "=/x" or "~^/x$"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse a pattern, rejecting other proxies' syntax and paths that can never match."""
-        text = self.text(value)
+        text = self.require_str(value)
         if text.startswith("~*"):
             pattern = text.removeprefix("~*").strip()
-            raise wrong(
-                '"~*" is not supported for case-insensitive matching', write(f"~(?i){pattern}")
+            raise value_error(
+                '"~*" is not supported for case-insensitive matching', suggest(f"~(?i){pattern}")
             )
-        marked = _NGINX_PATH.fullmatch(text)
-        if marked is not None:
-            mark = "" if "^" in marked[1] else marked[1][0]
-            raise wrong(f"{shown(text)} is not a path", write(mark + marked[2]))
+        nginx_match = _NGINX_PATH.fullmatch(text)
+        if nginx_match is not None:
+            mark = "" if "^" in nginx_match[1] else nginx_match[1][0]
+            raise value_error(f"{quote_value(text)} is not a path", suggest(mark + nginx_match[2]))
         if text.startswith(("^", "!")):
-            hint = write(f"~{text}") if text[0] == "^" else ""
-            raise wrong(f"{shown(text)} is not a path", hint)
-        several = [_RULE_MARKS[rule] + path for rule, path in _PATH_RULE.findall(text)]
-        several = several or re.split(r"(?<![\s,]),*+\s[\s,]*+(?=/)", text.strip())
-        if not text.startswith("~") and several != [text] and several[0][:1] in {"/", "=", "~"}:
-            hint = write(several[0]) if len(several) == 1 else _as_list(several)
-            raise wrong(f"{shown(text)} is not a path", hint)
+            hint = suggest(f"~{text}") if text[0] == "^" else ""
+            raise value_error(f"{quote_value(text)} is not a path", hint)
+        items = [_RULE_PREFIXES[rule] + path for rule, path in _PATH_RULE.findall(text)]
+        items = items or re.split(r"(?<![\s,]),*+\s[\s,]*+(?=/)", text.strip())
+        if not text.startswith("~") and items != [text] and items[0][:1] in {"/", "=", "~"}:
+            hint = suggest(items[0]) if len(items) == 1 else _suggest_list(items)
+            raise value_error(f"{quote_value(text)} is not a path", hint)
         if not text.startswith("~"):
             if "*" in text and not text.startswith("="):
-                raise wrong(f'"*" is not a wildcard in {shown(text)}', _pattern_meant(text))
-            UrlPath().read(text.removeprefix("="))
+                raise value_error(
+                    f'"*" is not a wildcard in {quote_value(text)}', _suggest_pattern(text)
+                )
+            UrlPath().parse(text.removeprefix("="))
             try:
-                normal_pattern(text)
+                normalise_pattern(text)
             except ClientError as error:
-                raise wrong(f"no request can match this path: {error.message}") from None
+                raise value_error(f"no request can match this path: {error.message}") from None
             return text
         try:
             re.compile(text[1:])
         except (re.error, RecursionError, OverflowError) as error:
-            raise wrong(f"invalid regular expression: {error}") from None
+            raise value_error(f"invalid regular expression: {error}") from None
         return text
 
 
-def _pattern_meant(text: str) -> str:
+def _suggest_pattern(text: str) -> str:
     """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
-        return f'{write(prefix)}: a path matches as a prefix without "*"'
+        return f'{suggest(prefix)}: a path matches as a prefix without "*"'
     start = "^" if text.startswith("/") else ""
     pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)
     pattern = re.sub(  # `{jpg,png}`
         r"\\\{([^{},]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
     )
-    return f"{write(f'~{start}{pattern}$')}, which is a regular expression"
+    return f"{suggest(f'~{start}{pattern}$')}, which is a regular expression"
 
 
 @dataclass(frozen=True, slots=True)
-class Location(Kind):
+class Location(ValueType):
     """The fixed redirect target of a `respond` route."""
 
-    served = True
+    sent_to_clients = True
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept a literal URL or path, rejecting placeholders such as `{host}` and `$uri`."""
-        text = self.text(value)
+        text = self.require_str(value)
         if not text or not text.isascii() or not text.isprintable():
-            raise wrong(f"{shown(text)} is not a valid redirect location")
-        filled = _FILLED.search(text)
-        if filled is not None:
-            raise wrong(
-                f"placeholders such as {filled[0]} are not supported in location",
+            raise value_error(f"{quote_value(text)} is not a valid redirect location")
+        placeholder = _PLACEHOLDER.search(text)
+        if placeholder is not None:
+            raise value_error(
+                f"placeholders such as {placeholder[0]} are not supported in location",
                 'use the redirect plugin: { use = "redirect", to = "https://{host}{path}?{query}"'
                 " }",
             )
@@ -172,100 +176,100 @@ class Location(Kind):
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Kind):
+class Method(ValueType):
     """An HTTP method that the proxy forwards. Methods are case-sensitive."""
 
-    words = 'HTTP method, such as "GET"'
+    description = 'HTTP method, such as "GET"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept any token except obvious typos, because methods are extensible."""
-        text = self.text(value)
+        text = self.require_str(value)
         letters = "".join(sorted(text.upper()))
-        meant = [METHODS[near] for near in get_close_matches(letters, METHODS, 1, cutoff=0.85)]
-        if text in meant:
+        guess = [METHODS[near] for near in get_close_matches(letters, METHODS, 1, cutoff=0.85)]
+        if text in guess:
             return text
-        if meant or text in NO_METHODS or TOKEN.fullmatch(text) is None:
-            hint = write(meant[0]) if meant and not text.startswith("!") else ""
-            if len(several := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
-                hint = _as_list(several)
-            raise wrong(f"{shown(text)} is not a supported HTTP method", hint)
+        if guess or text in FORBIDDEN_METHODS or TOKEN.fullmatch(text) is None:
+            hint = suggest(guess[0]) if guess and not text.startswith("!") else ""
+            if len(items := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
+                hint = _suggest_list(items)
+            raise value_error(f"{quote_value(text)} is not a supported HTTP method", hint)
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class Network(Kind):
+class Network(ValueType):
     """A set of client addresses: a CIDR network, an IP address, or "unix"."""
 
-    words = 'network, such as "10.0.0.0/8"'
+    description = 'network, such as "10.0.0.0/8"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Return a network in canonical form, or "unix"."""
-        text = self.text(value)
+        text = self.require_str(value)
         if text == "unix":
             return text
         try:
-            return str(unmapped_network(ip_network(text)))
+            return str(unmap_ipv4_network(ip_network(text)))
         except ValueError as error:
             hint = ""
             if "host bits" in str(error):
-                meant = unmapped_network(ip_network(text, strict=False))
-                hint = f"{write(str(meant))}, or a single address without a prefix length"
-            raise wrong(f"{shown(text)} is not a network", hint) from None
+                guess = unmap_ipv4_network(ip_network(text, strict=False))
+                hint = f"{suggest(str(guess))}, or a single address without a prefix length"
+            raise value_error(f"{quote_value(text)} is not a network", hint) from None
 
 
 @dataclass(frozen=True, slots=True)
-class UpgradeToken(Kind):
+class UpgradeToken(ValueType):
     """A protocol name for the Upgrade header, in lower case."""
 
-    words = 'protocol, such as "websocket"'
+    description = 'protocol, such as "websocket"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept a token other than h2c, which would bypass routing, limits and logging."""
-        text = self.text(value).lower()
+        text = self.require_str(value).lower()
         if text == "h2c":
-            raise wrong(
+            raise value_error(
                 'upgrades to "h2c" are not supported',
                 "requests on the upgraded connection would bypass routing",
             )
         if TOKEN.fullmatch(text.partition("/")[0]) is None:
-            raise wrong(f"{shown(text)} is not a valid protocol name")
+            raise value_error(f"{quote_value(text)} is not a valid protocol name")
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class HeaderName(Kind):
+class HeaderName(ValueType):
     """A header name, lowercased for comparison."""
 
-    words = "header name"
+    description = "header name"
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept an HTTP token and lowercase it."""
-        text = self.text(value)
+        text = self.require_str(value)
         if not TOKEN.fullmatch(text):
-            raise wrong(f"{shown(text)} is not a valid header name")
+            raise value_error(f"{quote_value(text)} is not a valid header name")
         return text.lower()
 
 
 @dataclass(frozen=True, slots=True)
-class Rate(Kind):
+class Rate(ValueType):
     """A rate of events, such as `100/s`."""
 
-    words = 'rate, such as "100/s" or "30/m"'
+    description = 'rate, such as "100/s" or "30/m"'
 
-    def read(self, value: object) -> float:
+    def parse(self, value: object) -> float:
         """Parse a rate and return it in events per second."""
         if is_number(value):
-            raise wrong(f"{shown(value)} has no unit", f'write "{value}/s"')
-        text = self.text(value)
+            raise value_error(f"{quote_value(value)} has no unit", f'write "{value}/s"')
+        text = self.require_str(value)
         found = _RATE.fullmatch(text.replace(" ", ""))
         if found is None or not float(found[1]):
             hint = 'for example "100/s", "30/m" or "5000/h"'
-            if meant := _RATE_MEANT.fullmatch(text.lower()):
-                hint = write(f"{meant[1]}/{meant[2]}")
-            raise wrong(f"{shown(text)} is not a rate", hint)
+            if guess := _LOOSE_RATE.fullmatch(text.lower()):
+                hint = suggest(f"{guess[1]}/{guess[2]}")
+            raise value_error(f"{quote_value(text)} is not a rate", hint)
         return float(found[1]) / _RATE_SECONDS[found[2]]
 
-    def write(self, value: float) -> str:
+    def serialize(self, value: float) -> str:
         """Format the rate in the unit that gives the shortest text."""
         exact = [f"{value * seconds:.12g}/{unit}" for unit, seconds in _RATE_SECONDS.items()]
         return min(exact, key=len)
@@ -275,15 +279,15 @@ class Rate(Kind):
 
 
 @dataclass(frozen=True, slots=True)
-class Number(Kind):
+class Number(ValueType):
     """Any number."""
 
-    words = "number"
+    description = "number"
 
-    def read(self, value: object) -> float:
+    def parse(self, value: object) -> float:
         """Accept a number within ±NUMBER_MAX, which excludes NaN and infinity."""
         if not is_number(value) or not -NUMBER_MAX <= value <= NUMBER_MAX:  # type: ignore[operator]
-            raise wrong(f"{shown(value)} is not a number")
+            raise value_error(f"{quote_value(value)} is not a number")
         return float(value)  # type: ignore[arg-type]
 
     def schema(self) -> dict[str, Any]:
@@ -291,85 +295,87 @@ class Number(Kind):
 
 
 @dataclass(frozen=True, slots=True)
-class Statuses(Kind):
+class Statuses(ValueType):
     """A comma-separated list of status codes and ranges."""
 
-    words = 'status codes, such as "200-399" or "200,204"'
+    description = 'status codes, such as "200-399" or "200,204"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse the list. A single status may be an integer."""
-        value = as_whole(value)
-        text = str(value) if isinstance(value, int) else self.text(value)
+        value = coerce_int(value)
+        text = str(value) if isinstance(value, int) else self.require_str(value)
         for part in text.split(","):
             found = _STATUSES.fullmatch(part.strip())
             if found is None or not 100 <= int(found[1]) <= int(found[2] or found[1]) <= 599:
-                meant = re.sub(r"\b([1-5])xx\b", r"\g<1>00-\g<1>99", text.lower())
-                hint = write(meant) if meant != text else 'for example "200-399"'
-                raise wrong(f"{shown(part.strip())} is not a status code or range", hint)
+                guess = re.sub(r"\b([1-5])xx\b", r"\g<1>00-\g<1>99", text.lower())
+                hint = suggest(guess) if guess != text else 'for example "200-399"'
+                raise value_error(
+                    f"{quote_value(part.strip())} is not a status code or range", hint
+                )
         return text.replace(" ", "")
 
 
 @dataclass(frozen=True, slots=True)
-class ErrorStatus(Kind):
+class ErrorStatus(ValueType):
     """An error status code, used as a table key."""
 
-    words = 'status code, such as "502"'
+    description = 'status code, such as "502"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept 400 to 599."""
-        text = self.text(value)
+        text = self.require_str(value)
         if re.fullmatch(r"[45]\d\d", text) is None:
-            raise wrong(
-                f"{shown(text)} is not an error status code", "it must be between 400 and 599"
+            raise value_error(
+                f"{quote_value(text)} is not an error status code", "it must be between 400 and 599"
             )
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class BackendHost(Kind):
+class BackendHost(ValueType):
     """The Host header for backends: `preserve`, `backend`, or a name with an optional port."""
 
-    words = '"preserve", "backend" or a host name'
+    description = '"preserve", "backend" or a host name'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept a keyword or a valid Host value."""
-        text = self.text(value)
+        text = self.require_str(value)
         if new := HOST_HEADER_VALUES.get(text):  # Otherwise it would be sent as a host name.
-            raise wrong(renamed(text, new), f'write "{new}"')
+            raise value_error(rename_message(text, new), f'write "{new}"')
         if not re.fullmatch(r"[A-Za-z0-9_.:\[\]-]+", text):
-            raise wrong(f"{shown(text)} is not a host")
+            raise value_error(f"{quote_value(text)} is not a host")
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class HostPattern(Kind):
+class HostPattern(ValueType):
     """A route's host: a name, an IP address, or a wildcard such as `*.example.com`."""
 
-    words = 'host, such as "api.example.com" or "*.example.com"'
+    description = 'host, such as "api.example.com" or "*.example.com"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse a host without a port, and lowercase it."""
-        text = self.text(value).lower()
+        text = self.require_str(value).lower()
         if text in {"*", "_", ""}:
-            raise wrong(f"{shown(text)} is not a host", "omit host to match all hosts")
+            raise value_error(f"{quote_value(text)} is not a host", "omit host to match all hosts")
         if not text.isascii():
-            raise wrong(f"{shown(text)} is not ASCII", "use its Punycode (xn--) form")
+            raise value_error(f"{quote_value(text)} is not ASCII", "use its Punycode (xn--) form")
         if text.startswith("[") and text.endswith("]"):
             with suppress(ValueError):  # `checks` warns about an invalid address.
                 return f"[{IPv6Address(text[1:-1])}]"
             return text
         if not is_host_name(text.removeprefix("*.")) and not re.fullmatch(r"[0-9.]+", text):
-            hint = _hosts_meant(text)
+            hint = _suggest_hosts(text)
             if text.endswith(".*") or text.startswith("~"):
                 hint = (
                     'a wildcard is allowed only at the start, as in "*.example.com"; you can also'
                     " list several hosts"
                 )
-            raise wrong(f"{shown(text)} is not a host", hint)
+            raise value_error(f"{quote_value(text)} is not a host", hint)
         return text.removesuffix(".")
 
 
-def _hosts_meant(text: str) -> str:
+def _suggest_hosts(text: str) -> str:
     """Suggest the hosts contained in a URL, a delimited string or a Traefik rule."""
     hosts = []
     for word in re.findall(r"`([^`]+)`", text) or re.findall(r"[^\s,|]+", text):
@@ -381,9 +387,9 @@ def _hosts_meant(text: str) -> str:
             host, port = f"[{host}{port or ''}]", ""
         hosts += [host[1:], f"*{host}"] if host.startswith(".") else [host]
     if len(hosts) != 1:
-        return _as_list(hosts) if hosts else ""
+        return _suggest_list(hosts) if hosts else ""
     rest = text.partition("://")[2] or text
-    return write(hosts[0]) + (
+    return suggest(hosts[0]) + (
         "; put the rest of the URL in path"
         if "/" in rest.rstrip("/")
         else "; the port is ignored when matching hosts"
@@ -392,31 +398,32 @@ def _hosts_meant(text: str) -> str:
     )
 
 
-def _as_list(words: list[str]) -> str:
-    return f"write [{', '.join(json.dumps(each) for each in words)}]"
+def _suggest_list(values: list[str]) -> str:
+    return f"write [{', '.join(json.dumps(each) for each in values)}]"
 
 
 @dataclass(frozen=True, slots=True)
-class RequestKey(Kind):
+class RequestKey(ValueType):
     """A request attribute for hashing or splitting: client IP, header, cookie or path."""
 
-    plain: tuple[str, ...]
-    words = 'request attribute, such as "client_ip", "header:NAME" or "cookie:NAME"'
+    keywords: tuple[str, ...]
+    description = 'request attribute, such as "client_ip", "header:NAME" or "cookie:NAME"'
 
-    def read(self, value: object) -> str:
-        """Accept a keyword from `plain`, `header:NAME` or `cookie:NAME`."""
-        text = self.text(value)
-        if text in self.plain:
+    def parse(self, value: object) -> str:
+        """Accept a keyword from `keywords`, `header:NAME` or `cookie:NAME`."""
+        text = self.require_str(value)
+        if text in self.keywords:
             return text
         source, _, name = text.partition(":")
         if source not in {"header", "cookie"}:
-            known = ", ".join((*self.plain, "header:NAME", "cookie:NAME"))
-            raise wrong(
-                f"{shown(text)} is not one of {known}",
-                nearest(text, [*self.plain, "header:NAME", "cookie:NAME"]),
+            known = ", ".join((*self.keywords, "header:NAME", "cookie:NAME"))
+            raise value_error(
+                f"{quote_value(text)} is not one of {known}",
+                did_you_mean(text, [*self.keywords, "header:NAME", "cookie:NAME"]),
             )
         if not TOKEN.fullmatch(name):
-            raise wrong(
-                f"{shown(name)} is not a valid {source} name", f'for example "{source}:session"'
+            raise value_error(
+                f"{quote_value(name)} is not a valid {source} name",
+                f'for example "{source}:session"',
             )
         return f"header:{name.lower()}" if source == "header" else text

@@ -8,23 +8,23 @@ from typing import Annotated, Final
 from urllib.parse import urlsplit
 
 from lb.config.section import File, Section, setting
-from lb.config.value_types import Kind, Text, shown, wrong
-from lb.net.ip import client_ip
+from lb.config.value_types import Text, ValueType, quote_value, value_error
+from lb.net.ip import parse_client_ip
 
-SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # mounted in each pod
+ACCOUNT_DIR: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # mounted in each pod
 
 
-class ApiServer(Kind):
+class ApiServerUrl(ValueType):
     """The URL of an API server."""
 
-    words = 'URL, such as "https://10.0.0.1:6443"'
+    description = 'URL, such as "https://10.0.0.1:6443"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Parse the URL. Plain http:// is meant for `kubectl proxy`."""
-        text = Text(empty=True).read(value)
+        text = Text(allow_empty=True).parse(value)
         if text and not text.startswith(("https://", "http://")):
-            raise wrong(
-                f"{shown(text)} is not an http:// or https:// URL",
+            raise value_error(
+                f"{quote_value(text)} is not an http:// or https:// URL",
                 "`kubectl cluster-info` prints the URL of the API server",
             )
         return text.rstrip("/")
@@ -35,19 +35,19 @@ class Kubernetes(Section):
 
     noun = "[kubernetes]"
 
-    server: Annotated[str, ApiServer()] | None = setting(
+    server: Annotated[str, ApiServerUrl()] | None = setting(
         None,
         "URL of the Kubernetes API server. When Accord runs in a pod, it defaults to the API"
         " server of that cluster.",
         "https://10.0.0.1:6443",
     )
     ca: File = setting(
-        f"{SECRETS}/ca.crt",
+        f"{ACCOUNT_DIR}/ca.crt",
         "CA certificates (PEM file) for verifying the API server.",
         "cluster-ca.crt",
     )
     token_file: File = setting(
-        f"{SECRETS}/token",
+        f"{ACCOUNT_DIR}/token",
         "File that contains the token of a service account with permission to list and watch"
         " EndpointSlices. It is read again every minute.",
         "cluster.token",
@@ -59,7 +59,7 @@ class Kubernetes(Section):
             return
         # Over http:// the token is sent whenever its file exists. A file that the config names may
         # appear later, or be visible only to the service.
-        if os.path.exists(self.token_file) or self.token_file != f"{SECRETS}/token":
+        if os.path.exists(self.token_file) or self.token_file != f"{ACCOUNT_DIR}/token":
             yield (
                 "kubernetes.server is a remote http:// URL, so the bearer token in"
                 f" {self.token_file} is sent unencrypted and anyone on the network path can use it."
@@ -70,6 +70,6 @@ class Kubernetes(Section):
 def _is_loopback(url: str) -> bool:
     try:
         host = urlsplit(url).hostname or ""
-        return host.removesuffix(".") == "localhost" or client_ip(host).is_loopback
+        return host.removesuffix(".") == "localhost" or parse_client_ip(host).is_loopback
     except ValueError:
         return False  # Any other name may resolve to any address.

@@ -6,22 +6,22 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from lb import model
-from lb.config.plugin_refs import Use
+from lb.config.plugin_refs import PluginEntry
 from lb.config.schema import Config, Route
-from lb.http.routing import Match, Router, normal_pattern
+from lb.http.routing import Match, Router, normalise_pattern
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
-GUARDS: Final = {
+AUTH_PLUGINS: Final = {
     "basic_auth": "login",
     "forward_auth": "login",
     "jwt": "login",
     "oidc": "login",
     "ip_filter": "address",
 }
-_BEGINS_SO: Final = ".php"  # the most common suffix that follows without a slash
+_PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a slash
 
 
-def plain_routes(config: Config) -> list[model.Route]:
+def build_match_routes(config: Config) -> list[model.Route]:
     """Return the routes in the router's model, one per path and without plugins."""
     return [
         model.Route(
@@ -35,49 +35,51 @@ def plain_routes(config: Config) -> list[model.Route]:
     ]
 
 
-def unguarded(config: Config) -> Iterator[str]:
+def find_auth_bypasses(config: Config) -> Iterator[str]:
     """
     Yield a warning for each protected prefix that a longer file name can bypass.
 
     Only a bypass to the same upstream counts, because the protected resource is reachable there. A
     prefix such as `/admin/` means a directory, as it does in nginx, and gets no warning.
     """
-    guarded = {
+    protected = {
         name: (route, paths)
         for name, route in config.route.items()
-        if _guards(route.plugins) and (paths := [each for each in route.path if _is_open(each)])
+        if _auth_kinds(route.plugins)
+        and (paths := [each for each in route.path if _is_bypassable_prefix(each)])
     }
-    if not guarded:
+    if not protected:
         return
     listeners = [
         model.Listener(name, tuple(listener.address), listener.upstream)
         for name, listener in config.listener.items()
     ]
-    router = Router(plain_routes(config), listeners, config.upstream)
-    for name, (route, paths) in guarded.items():
+    router = Router(build_match_routes(config), listeners, config.upstream)
+    for name, (route, paths) in protected.items():
         for path in paths:
-            past = next(_ways_past(config, router, route, path), None)
-            if past is not None:
-                where, cure = past
-                plugins = ", ".join(use.use for use in route.plugins if use.use in GUARDS)
+            bypass = next(_find_bypasses(config, router, route, path), None)
+            if bypass is not None:
+                handler, fix = bypass
+                plugins = ", ".join(use.use for use in route.plugins if use.use in AUTH_PLUGINS)
                 yield (
                     f'route.{name}: {plugins} protects "{path}" and the paths below it but, unlike'
-                    f' in nginx, not "{path}{_BEGINS_SO}": {where} forwards that path to the same'
-                    f' upstream unprotected; {cure}, or write "{path}/" if the backend has no such'
+                    f' in nginx, not "{path}{_PROBE_SUFFIX}": {handler} '
+                    "forwards that path to the same"
+                    f' upstream unprotected; {fix}, or write "{path}/" if the backend has no such'
                     " path"
                 )
 
 
-def _is_open(path: str) -> bool:
+def _is_bypassable_prefix(path: str) -> bool:
     """Whether nginx would also match this prefix against the start of a longer name."""
     return path[0] == "/" and path[-1] != "/" and "." not in path.rpartition("/")[2]
 
 
-def _guards(uses: Iterable[Use]) -> set[str]:
-    return {GUARDS[use.use] for use in uses if use.use in GUARDS}
+def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
+    return {AUTH_PLUGINS[use.use] for use in uses if use.use in AUTH_PLUGINS}
 
 
-def _ways_past(
+def _find_bypasses(
     config: Config, router: Router, route: Route, path: str
 ) -> Iterator[tuple[str, str]]:
     """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
@@ -86,26 +88,30 @@ def _ways_past(
     for name, listener in config.listener.items():
         if route.listener and name not in route.listener:
             continue
-        wanted = _guards(route.plugins) - _guards([*config.plugins.use, *listener.plugins])
+        required = _auth_kinds(route.plugins) - _auth_kinds(
+            [*config.plugins.use, *listener.plugins]
+        )
         for host in route.host or [""]:
-            asked = host.lower().replace("*", "any")
+            probe_host = host.lower().replace("*", "any")
             match = router.route(
-                name, asked, path + _BEGINS_SO, method, lambda each: headers.get(each, [])
+                name, probe_host, path + _PROBE_SUFFIX, method, lambda each: headers.get(each, [])
             )
-            taker = config.route[match.route.name] if match.route is not None else None
-            if not _is_shorter(match, path) or not wanted - _guards(taker.plugins if taker else []):
+            winner = config.route[match.route.name] if match.route is not None else None
+            if not _is_shorter_match(match, path) or not required - _auth_kinds(
+                winner.plugins if winner else []
+            ):
                 continue
-            targets = taker.targets() if taker else [listener.upstream]
-            if set(targets) & set(route.targets()):
-                above = normal_pattern(match.route.path) if match.route is not None else None
-                where = f"route.{match.route.name}" if match.route is not None else "the listener"
-                if above in (None, "/"):  # A regex takes precedence only over these.
-                    yield where, f'add "~^{path.replace(".", "[.]")}" to its path'
+            targets = winner.upstream_names() if winner else [listener.upstream]
+            if set(targets) & set(route.upstream_names()):
+                prefix = normalise_pattern(match.route.path) if match.route is not None else None
+                handler = f"route.{match.route.name}" if match.route is not None else "the listener"
+                if prefix in (None, "/"):  # A regex takes precedence only over these.
+                    yield handler, f'add "~^{path.replace(".", "[.]")}" to its path'
                 else:
-                    yield where, f"protect {where} too"
+                    yield handler, f"protect {handler} too"
 
 
-def _is_shorter(match: Match, path: str) -> bool:
+def _is_shorter_match(match: Match, path: str) -> bool:
     """Whether nginx would prefer `path`: the match is a shorter prefix or has no path."""
-    other = normal_pattern(match.route.path) if match.route is not None else None
+    other = normalise_pattern(match.route.path) if match.route is not None else None
     return other is None or (other[0] == "/" and len(other) < len(path))

@@ -7,27 +7,27 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.config.schema import Route
-from lb.http.routing import normal_pattern
+from lb.http.routing import normalise_pattern
 
-# `_START` matches a regex's literal prefix. `_INSIDE` matches the escapes, classes and groups in
-# which "|" is not a top-level alternation.
-_START: Final = re.compile(r"~\^((?:[\w/~%-]|\\[^\w])+)")
-_INSIDE: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()]*\)")
+# `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
+# groups in which "|" is not a top-level alternation.
+_LITERAL_PREFIX: Final = re.compile(r"~\^((?:[\w/~%-]|\\[^\w])+)")
+_NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()]*\)")
 
 
-def overtaken(routes: Mapping[str, Route]) -> Iterator[str]:
+def find_shadowed_routes(routes: Mapping[str, Route]) -> Iterator[str]:
     """Yield a warning for each shadowed route, naming the winning route and a fix."""
-    yield from _by_host(routes)
-    yield from _by_prefix(routes)
+    yield from _shadowed_by_host(routes)
+    yield from _shadowed_by_prefix(routes)
 
 
-def _by_host(routes: Mapping[str, Route]) -> Iterator[str]:
+def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     """
     Find routes for a path on all hosts that a host's catch-all route shadows.
 
     With an ACME challenge path, the mistake goes unnoticed until a certificate renewal fails.
     """
-    whole = {
+    catch_alls = {
         name: route
         for name, route in routes.items()
         if route.host
@@ -38,39 +38,41 @@ def _by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     for name, route in routes.items():
         if route.host or set(route.paths()) & {None, "/"}:
             continue
-        for other, taker in whole.items():
-            if not route.listener or not taker.listener or {*route.listener} & {*taker.listener}:
+        for other, winner in catch_alls.items():
+            if not route.listener or not winner.listener or {*route.listener} & {*winner.listener}:
                 yield (
                     f"route.{name} has no host, so route.{other} takes precedence for every path"
-                    f" on {taker.host[0]}; to change that, list the hosts in route.{name} too"
+                    f" on {winner.host[0]}; to change that, list the hosts in route.{name} too"
                 )
                 break
 
 
-def _by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
+def _shadowed_by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
     """Find regex routes that another route's prefix shadows. In nginx the regex would win."""
     prefixes: dict[tuple[str, str | None], list[tuple[str, Route]]] = {}
     for name, route in routes.items():
         for path in route.path:
             for host in route.host or [""] if path[0] == "/" else ():
-                prefixes.setdefault((host, normal_pattern(path)), []).append((name, route))
+                prefixes.setdefault((host, normalise_pattern(path)), []).append((name, route))
     for name, route in routes.items():
         for path in route.path:
-            for above in _folders_above(path):
-                likely = prefixes.get(("".join(route.host[:1]), above), ())
-                if taker := next((who for who, each in likely if _takes(each, route)), ""):
+            for prefix in _covering_prefixes(path):
+                candidates = prefixes.get(("".join(route.host[:1]), prefix), ())
+                if winner := next(
+                    (other for other, each in candidates if _shadows(each, route)), ""
+                ):
                     yield (
-                        f'route.{name}: "{path}" never matches, because the prefix "{above}" of'
-                        f" route.{taker} takes precedence over regular expressions;"
+                        f'route.{name}: "{path}" never matches, because the prefix "{prefix}" of'
+                        f" route.{winner} takes precedence over regular expressions;"
                         " write that prefix as"
-                        f' ["={above}", "~^{above.replace(".", "[.]")}/"]'
+                        f' ["={prefix}", "~^{prefix.replace(".", "[.]")}/"]'
                     )
                     break
 
 
-def _folders_above(path: str) -> Iterator[str]:
+def _covering_prefixes(path: str) -> Iterator[str]:
     """Yield the path prefixes, other than "/", that cover every match of a regex."""
-    start = _START.match(path)
+    start = _LITERAL_PREFIX.match(path)
     if start is None:
         return
     text, rest = start[1], path[start.end() :]
@@ -78,7 +80,7 @@ def _folders_above(path: str) -> Iterator[str]:
         text = text[:-1]  # The quantifier may make the last character optional.
     outside, before = path, ""
     while outside != before:
-        outside, before = _INSIDE.sub("", outside), outside
+        outside, before = _NESTED.sub("", outside), outside
     if "|" in outside:
         return
     text = re.sub(r"\\(.)", r"\1", text)
@@ -87,10 +89,10 @@ def _folders_above(path: str) -> Iterator[str]:
             yield text[:end]
 
 
-def _takes(taker: Route, route: Route) -> bool:
-    """Whether, paths aside, `taker` matches every request of `route` at the same precedence."""
-    for wanted, given in ((taker.listener, route.listener), (taker.method, route.method)):
+def _shadows(winner: Route, route: Route) -> bool:
+    """Whether, paths aside, `winner` matches every request of `route` at the same precedence."""
+    for wanted, given in ((winner.listener, route.listener), (winner.method, route.method)):
         if wanted and not (given and set(given) <= set(wanted)):
             return False
-    same_level = bool(taker.host) == bool(route.host) and set(route.host) <= set(taker.host)
-    return same_level and taker.header.items() <= route.header.items()
+    same_level = bool(winner.host) == bool(route.host) and set(route.host) <= set(winner.host)
+    return same_level and winner.header.items() <= route.header.items()

@@ -9,23 +9,29 @@ from operator import eq
 from typing import Any
 
 from lb.config.certificates import check_certificates
-from lb.config.cross_checks import warnings
+from lb.config.cross_checks import collect_warnings
 from lb.config.diagnostics import ConfigErrors, Problem
-from lb.config.error_pages import read_pages
+from lb.config.error_pages import read_error_pages
 from lb.config.find import find_config, state_directory
-from lb.config.plugins import judge_plugins
-from lb.config.rollout import InPlace, Rolled, digest_of
+from lb.config.plugins import validate_plugins
+from lb.config.rollout import AppliedRollout, StoredRollout, shared_digest
 from lb.config.schema import Config, Node
 from lb.config.secret_files import read_secrets
-from lb.config.sources import ConfigFiles, Draft
-from lb.config.static_files import unreadable, with_private
-from lb.config.validate import errors_of, files_in, judge, leaks, secrets_in
+from lb.config.sources import CandidateFile, ConfigFiles
+from lb.config.static_files import unreadable_file_warnings, with_private_paths
+from lb.config.validate import (
+    build_config_errors,
+    find_referenced_files,
+    find_secrets,
+    find_variable_leaks,
+    validate_config,
+)
 
-__all__ = ["ConfigErrors", "Loaded", "Problem", "find_config", "load"]
+__all__ = ["ConfigErrors", "LoadedConfig", "Problem", "find_config", "load"]
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadedConfig:
     """
     A valid, complete config.
 
@@ -38,25 +44,25 @@ class Loaded:
     files: tuple[str, ...]
     digest: str
     warnings: tuple[str, ...] = ()
-    rollout: InPlace | None = None
+    rollout: AppliedRollout | None = None
 
 
 def load(
     path: str,
     environ: Mapping[str, str],
-    patience: float = 0.0,
-    rolled_out: Callable[[str], Rolled | None] = lambda _: None,
+    retry_s: float = 0.0,
+    rolled_out: Callable[[str], StoredRollout | None] = lambda _: None,
     *,
     at_start: bool = False,
-    draft: Draft | None = None,
-) -> Loaded:
+    draft: CandidateFile | None = None,
+) -> LoadedConfig:
     """
     Read, validate and complete a config.
 
     Args:
         path: The main config file.
         environ: The environment variables.
-        patience: Seconds to keep rereading a mismatched certificate and key, which may be in the
+        retry_s: Seconds to keep rereading a mismatched certificate and key, which may be in the
             middle of being replaced.
         rolled_out: Given the data directory, returns the rollout to apply, if any.
         at_start: Report unusable certificates as warnings; see `check_certificates`.
@@ -69,22 +75,29 @@ def load(
     files.read(path)
     if not files.tree and files.problems:
         raise ConfigErrors(files.problems)
-    folder = os.path.dirname(os.path.abspath(path))
-    data_dir = _data_dir(files.tree, folder, environ)
-    rolled = rolled_out(data_dir)
-    own = frozenset(secrets_in(files.tree) if rolled else ())
-    replaced = tuple(files_in(files.tree, folder)) if rolled else ()
-    rollout = _replace_shared(files, rolled)
-    config = _with_data_dir(judge(files, folder), data_dir)
+    directory = os.path.dirname(os.path.abspath(path))
+    data_dir = _resolve_data_dir(files.tree, directory, environ)
+    stored = rolled_out(data_dir)
+    local_secrets = frozenset(find_secrets(files.tree) if stored else ())
+    replaced = tuple(find_referenced_files(files.tree, directory)) if stored else ()
+    rollout = _apply_rollout(files, stored)
+    config = _with_data_dir(validate_config(files, directory), data_dir)
     secrets = read_secrets(config, files.tree)
-    findings, more = check_certificates(secrets.config, files.tree, patience, at_start=at_start)
-    pages = read_pages(secrets.config, rolled_out=rollout is not None)
-    varied = files.rolled_variables if rollout else None
-    plugins = judge_plugins(pages.config, files.tree, varied)
+    findings, cert_warnings = check_certificates(
+        secrets.config, files.tree, retry_s, at_start=at_start
+    )
+    pages = read_error_pages(secrets.config, rolled_out=rollout is not None)
+    substituted = files.rollout_variables if rollout else None
+    plugins = validate_plugins(pages.config, files.tree, substituted)
     files.problems += plugins.problems
-    findings += [*secrets.findings, *pages.findings, *plugins.findings, *leaks(files, own)]
+    findings += [
+        *secrets.findings,
+        *pages.findings,
+        *plugins.findings,
+        *find_variable_leaks(files, local_secrets),
+    ]
     if findings or files.problems:
-        raise errors_of(files, findings)
+        raise build_config_errors(files, findings)
     for source in (*pages.files.values(), *plugins.sources):
         files.add_to_digest(source)
     digest = files.digest
@@ -92,24 +105,31 @@ def load(
         for text in secrets.texts:
             files.add_to_digest(text.encode())
         digest += f".{files.digest}"
-    told = (
+    all_warnings = (
         *files.warnings,
-        *warnings(config),
+        *collect_warnings(config),
         *secrets.warnings,
-        *more,
+        *cert_warnings,
         *plugins.warnings,
-        *unreadable(config),
+        *unreadable_file_warnings(config),
     )
     if not at_start:  # At startup, the log writer reports this itself.
-        told += tuple(_nowhere(config))
+        all_warnings += tuple(_missing_log_dir_warnings(config))
     keys = (os.path.join(state_directory(environ), each) for each in ("acme/", "self-signed/"))
-    named = (*files.names, *files.patterns, *plugins.files, *files_in(files.tree, folder))
-    served = with_private(plugins.config, (*named, *replaced, *keys), rolled_out=bool(rollout))
+    referenced = (
+        *files.names,
+        *files.patterns,
+        *plugins.files,
+        *find_referenced_files(files.tree, directory),
+    )
+    served = with_private_paths(
+        plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout)
+    )
     names = (*files.names, *pages.files, *plugins.files)
-    return Loaded(served, names, digest, told, rollout)
+    return LoadedConfig(served, names, digest, all_warnings, rollout)
 
 
-def is_same(digest: str, other: str) -> bool:
+def digests_match(digest: str, other: str) -> bool:
     """
     Whether two digests describe the same files.
 
@@ -118,47 +138,51 @@ def is_same(digest: str, other: str) -> bool:
     return all(map(eq, digest.split("."), other.split(".")))
 
 
-def _nowhere(config: Config) -> Iterator[str]:
+def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
     """Warn about log files whose directory does not exist."""
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
-        folder = os.path.dirname(output)
-        if folder and not os.path.isdir(folder):
-            yield f"{key}.output: directory {folder} does not exist, so the log cannot be written"
+        directory = os.path.dirname(output)
+        if directory and not os.path.isdir(directory):
+            yield (
+                f"{key}.output: directory {directory} does not exist, so the log cannot be written"
+            )
 
 
-def says_instead(path: str, environ: Mapping[str, str]) -> str:
-    """Return the digest of the sections that a rollout would replace; see `rollout.digest_of`."""
+def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:
+    """
+    Return the digest of the sections that a rollout would replace; see `rollout.shared_digest`.
+    """
     files = ConfigFiles(environ)
     files.read(path)
-    return digest_of(files.tree)
+    return shared_digest(files.tree)
 
 
-def _replace_shared(files: ConfigFiles, rolled: Rolled | None) -> InPlace | None:
-    if rolled is None:
+def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedRollout | None:
+    if stored is None:
         return None
-    says = digest_of(files.tree)
-    files.replace_shared(rolled)
-    differs = says != files.rolled_out
-    strays = differs and rolled.instead_of not in ("", says)
-    return InPlace(rolled.id, rolled.name, says, strays, differs)
+    digest = shared_digest(files.tree)
+    files.apply_rollout(stored)
+    differs = digest != files.rollout_digest
+    edited_since = differs and stored.replaced_digest not in ("", digest)
+    return AppliedRollout(stored.id, stored.name, digest, edited_since, differs)
 
 
-def _data_dir(tree: Mapping[str, Any], folder: str, environ: Mapping[str, str]) -> str:
+def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[str, str]) -> str:
     """Return the data directory from a tree that has not been validated yet."""
     node = tree.get("node")
     data_dir = node.get("data_dir") if isinstance(node, dict) else None
     if not isinstance(data_dir, str):
         # systemd may list several directories, separated by colons. Use the first.
         data_dir = environ.get("STATE_DIRECTORY", "").split(":", maxsplit=1)[0]
-    return os.path.join(folder, data_dir or Node.model_fields["data_dir"].default)
+    return os.path.join(directory, data_dir or Node.model_fields["data_dir"].default)
 
 
 def _with_data_dir(config: Config, data_dir: str) -> Config:
     """Set the data directory, and the directory for ACME certificates within it."""
-    kept = {"folder": os.path.join(data_dir, "acme")}
+    update = {"folder": os.path.join(data_dir, "acme")}
     listeners = {}
     for name, listener in config.listener.items():
-        pairs = [pair.model_copy(update=kept) if pair.acme else pair for pair in listener.tls]
+        pairs = [pair.model_copy(update=update) if pair.acme else pair for pair in listener.tls]
         listeners[name] = listener.model_copy(update={"tls": pairs})
     node = config.node.model_copy(update={"data_dir": data_dir})
     return config.model_copy(update={"node": node, "listener": listeners})

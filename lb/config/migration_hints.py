@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-BALANCE: Final[Mapping[str, str]] = {
+BALANCE_HINTS: Final[Mapping[str, str]] = {
     "least_conn": 'write "least_requests"',
     "leastconn": 'write "least_requests"',
     "least_time": 'write "peak_ewma"',
@@ -63,12 +63,12 @@ _PLUGINS: Final[Mapping[str, str]] = {
         )
     },
 }  # fmt: skip
-_USES: Final = {
+_PLUGIN_HINTS: Final = {
     word: f'use a plugin: plugins = [{{ use = "{name}", ... }}]' for word, name in _PLUGINS.items()
 }
 
 # Example tables for when a scalar was written instead, keyed by `Section.noun`.
-TABLES: Final[Mapping[str, str]] = {
+TABLE_EXAMPLES: Final[Mapping[str, str]] = {
     "a certificate": '{ cert = "example.pem", key = "example.key" }',
     "a health check": '{ path = "/healthz" }',
     "a route's cache": '{ default_ttl = "60s" }',
@@ -82,7 +82,7 @@ TABLES: Final[Mapping[str, str]] = {
 }
 
 # Complete hints for unknown keys, by `Section.noun` and then by key.
-KEYS: Final[Mapping[str, Mapping[str, str]]] = {
+KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     "the config file": {
         "frontend": "write [listener.NAME]",
         "server": "write [listener.NAME], and [route.NAME] with host",
@@ -123,7 +123,7 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "body_max": "set it in a route",
         "proxy_intercept_errors": "write replace_errors = [502, 503], and error_pages",
         "redirect": 'write plugins = [{ use = "redirect", https = true }]',
-        **_USES,
+        **_PLUGIN_HINTS,
     },
     "a fixed response": {
         "code": "write status",
@@ -172,7 +172,7 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         ),
         "proxy_read_timeout": 'set it in the upstream: timeouts = { response_header = "60s" }',
         "websocket": "remove it: WebSockets are proxied by default",
-        **_USES,
+        **_PLUGIN_HINTS,
     },
     "a route's cache": {
         "ttl": "write default_ttl",

@@ -20,38 +20,38 @@ from pydantic import (
 )
 
 from lb.config.secrets import Secret
-from lb.config.section import File, Named, Section, Several, internal, setting
-from lb.config.value_types import HIDDEN, Choice
+from lb.config.section import File, NameStr, OneOrMany, Section, internal_field, setting
+from lb.config.value_types import REDACTED, Choice
 
-OWN: Final = "*"  # the prefix of internal keys, which are not meant for config files
+INTERNAL_PREFIX: Final = "*"  # the prefix of internal keys, which are not meant for config files
 
 
-class Carrier(Section):
-    """A section with internal fields, whose aliases begin with `OWN`."""
+class SectionWithInternals(Section):
+    """A section with internal fields, whose aliases begin with `INTERNAL_PREFIX`."""
 
     model_config = ConfigDict(serialize_by_alias=True)
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:
-        plain = handler(self)
-        how = (info.context or {}).get("secrets")
-        if how == "plain":
-            return plain
-        shown = {key: value for key, value in plain.items() if not key.startswith(OWN)}
-        self.hide(shown, marked=how == "marked")
-        return shown
+        data = handler(self)
+        mode = (info.context or {}).get("secrets")
+        if mode == "plain":
+            return data
+        dump = {key: value for key, value in data.items() if not key.startswith(INTERNAL_PREFIX)}
+        self.redact(dump, marked=mode == "marked")
+        return dump
 
-    def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
-        """Redact the dump `shown` in place. With `marked`, changes must remain detectable."""
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
+        """Redact the dump `dump` in place. With `marked`, changes must remain detectable."""
 
 
-class Use(Carrier):
+class PluginEntry(SectionWithInternals):
     """A plugin to run. All keys other than `use` and `on_error` are the plugin's settings."""
 
     noun = "a plugin entry"
     model_config = ConfigDict(extra="allow")
 
-    use: Named = setting(
+    use: NameStr = setting(
         ...,
         "Name of the plugin: a bundled plugin, one from plugins.dirs, or one listed in"
         " plugins.enable.",
@@ -62,18 +62,18 @@ class Use(Carrier):
         'Behaviour if the plugin fails: "closed" returns a 500 response, and "open" continues the'
         " request without the plugin.",
     )
-    values: dict[str, Any] | None = internal(None, "*values")
-    secrets: list[str] = internal([], "*secrets")
+    values: dict[str, Any] | None = internal_field(None, "*values")
+    secrets: list[str] = internal_field([], "*secrets")
 
     @model_validator(mode="before")
     @classmethod
-    def _name_alone(cls, value: object) -> object:
+    def _expand_name(cls, value: object) -> object:
         return {"use": value} if isinstance(value, str) else value
 
-    def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Redact the plugin's secret settings."""
         for path in self.secrets:
-            _hide(shown, path.split("."), marked=marked)
+            _redact_path(dump, path.split("."), marked=marked)
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -81,38 +81,40 @@ class Use(Carrier):
         return dict(self.model_extra or {})
 
 
-class Plugins(Carrier):
+class Plugins(SectionWithInternals):
     """Plugin sources, and the plugins that run for all requests."""
 
     noun = "[plugins]"
 
-    dirs: Several[File] = setting(
+    dirs: OneOrMany[File] = setting(
         [],
         "Directories to load additional plugins from, with one Python file per plugin. A relative"
         " path is relative to the config file. The directories must not be writable by other"
         " users.",
         ["plugins"],
     )
-    enable: Several[Named] = setting(
+    enable: OneOrMany[NameStr] = setting(
         [], "Plugins to enable from installed Python packages, by entry point name.", ["acme_auth"]
     )
-    use: Several[Use] = setting(
+    use: OneOrMany[PluginEntry] = setting(
         [],
         "Plugins that run for every request, before the plugins of the listener and the route.",
         [{"use": "request_id"}],
     )
-    code: dict[str, dict[str, str]] = internal({}, "*code")
-    public_only: list[str] = internal([], "*public_only")  # A rollout's `PublicFile` settings.
+    code: dict[str, dict[str, str]] = internal_field({}, "*code")
+    public_only: list[str] = internal_field(
+        [], "*public_only"
+    )  # A rollout's `PublicFile` settings.
 
-    def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Add code digests to a dump for diffing, so that a change of only code is reported."""
         if marked:
-            shown["code"] = {name: each["digest"] for name, each in self.code.items()}
+            dump["code"] = {name: each["digest"] for name, each in self.code.items()}
 
 
-def uses_in(
+def iter_plugin_entries(
     plugins: Plugins, listeners: Mapping[str, Any], routes: Mapping[str, Any]
-) -> Iterator[tuple[tuple[str | int, ...], Use]]:
+) -> Iterator[tuple[tuple[str | int, ...], PluginEntry]]:
     """Yield every plugin entry with its key path."""
     for index, use in enumerate(plugins.use):
         yield ("plugins", "use", index), use
@@ -122,35 +124,35 @@ def uses_in(
                 yield (table, name, "plugins", index), use
 
 
-def _hide(table: Any, path: list[str], *, marked: bool) -> None:
+def _redact_path(table: Any, path: list[str], *, marked: bool) -> None:
     """Redact the values at `path`, in which `*` matches any list index or table key."""
     key, *rest = path
-    if isinstance(table, list) and key == OWN:
-        places: list[Any] = list(range(len(table)))
+    if isinstance(table, list) and key == INTERNAL_PREFIX:
+        slots: list[Any] = list(range(len(table)))
     elif isinstance(table, dict):
-        places = [each for each in table if key in (OWN, each)]
+        slots = [each for each in table if key in (INTERNAL_PREFIX, each)]
     else:
         return  # A single value was written in place of the list that the path expects.
-    for place in places:
-        if rest and isinstance(table[place], dict | list):
-            _hide(table[place], rest, marked=marked)
-        elif table[place]:
-            table[place] = Secret.mark(table[place]) if marked else HIDDEN
+    for slot in slots:
+        if rest and isinstance(table[slot], dict | list):
+            _redact_path(table[slot], rest, marked=marked)
+        elif table[slot]:
+            table[slot] = Secret.fingerprint(table[slot]) if marked else REDACTED
 
 
-def texts_at(value: Any, path: Sequence[str]) -> Iterator[str]:
+def strings_at(value: Any, path: Sequence[str]) -> Iterator[str]:
     """Yield all strings at `path`, in which `*` matches any list index or table key."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, list):
         for each in value:
-            yield from texts_at(each, path[1:] if path[:1] == [OWN] else path)
+            yield from strings_at(each, path[1:] if path[:1] == [INTERNAL_PREFIX] else path)
     elif isinstance(value, dict) and path:
         for key in value:
-            if path[0] in (OWN, key):
-                yield from texts_at(value[key], path[1:])
+            if path[0] in (INTERNAL_PREFIX, key):
+                yield from strings_at(value[key], path[1:])
 
 
-def leads_into(location: Sequence[str | int], path: Sequence[str]) -> bool:
+def paths_overlap(location: Sequence[str | int], path: Sequence[str]) -> bool:
     """Whether `location` in a plugin's settings is at, above or below `path`."""
-    return all(part in (OWN, str(at)) for at, part in zip(location, path, strict=False))
+    return all(part in (INTERNAL_PREFIX, str(at)) for at, part in zip(location, path, strict=False))

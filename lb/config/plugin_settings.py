@@ -21,44 +21,51 @@ from pydantic import Field, create_model
 from pydantic_core import ErrorDetails, ValidationError
 
 from lb.config.http_types import HeaderName, Network, Number, Rate, UrlPath
-from lb.config.secrets import REVEALED, PlainSecret
+from lb.config.secrets import DUMP_PLAINTEXT, PlainSecret
 from lb.config.section import Section
 from lb.config.value_types import (
+    AllowSingle,
     Choice,
     Duration,
     Flag,
-    Kind,
-    OrOne,
-    Served,
-    Share,
+    Integer,
+    Percentage,
+    PublicText,
     Size,
     Text,
-    Whole,
+    ValueType,
 )
 from lb.plugin import Plugin
-from lb.plugin.config_types import Marked
-from lb.plugin.loader import FAILURES, PluginError, configure, described, hints_of, line_in
+from lb.plugin.config_types import ParserTag
+from lb.plugin.loader import (
+    PLUGIN_FAILURES,
+    PluginError,
+    build_config,
+    field_types,
+    format_error,
+    traceback_line,
+)
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
-WHOLE_MAX: Final = 2**53
-OURS: Final = ("use", "on_error")  # reserved keys of every plugin entry
-NO_KEYS: Final = ("_", "model_")  # name prefixes that pydantic reserves
-KINDS: Final[dict[str, Kind]] = {
+INT_MAX: Final = 2**53
+RESERVED_KEYS: Final = ("use", "on_error")  # reserved keys of every plugin entry
+RESERVED_PREFIXES: Final = ("_", "model_")  # name prefixes that pydantic reserves
+VALUE_TYPES: Final[dict[str, ValueType]] = {
     "duration": Duration(),
     "size": Size(),
-    "share": Share(),
+    "share": Percentage(),
     "rate": Rate(),
     "secret": PlainSecret(SECRET_CHARS_MAX),
-    "served": Served(lines=True, empty=True),
+    "served": PublicText(multiline=True, allow_empty=True),
     "served_file": Text(),
     "header_name": HeaderName(),
     "network": Network(),
     "url_path": UrlPath(),
 }
 
-PLAIN: Final[dict[Any, Any]] = {
-    str: Annotated[str, Text(lines=True, empty=True)],
-    int: Annotated[int, Whole(-WHOLE_MAX, WHOLE_MAX)],
+SCALAR_TYPES: Final[dict[Any, Any]] = {
+    str: Annotated[str, Text(multiline=True, allow_empty=True)],
+    int: Annotated[int, Integer(-INT_MAX, INT_MAX)],
     float: Annotated[float, Number()],
     bool: Annotated[bool, Flag()],
 }
@@ -70,22 +77,22 @@ class NoSettings(Section):
     noun = "this plugin"
 
 
-def section_for(cls: type[Plugin[Any]]) -> type[Section]:
+def build_settings_section(cls: type[Plugin[Any]]) -> type[Section]:
     """Build the section for a plugin's settings. Raises PluginError if `Config` is unusable."""
     if cls.Config is None:
         return NoSettings
     for each in dataclasses.fields(cls.Config):
-        if each.name in OURS:
+        if each.name in RESERVED_KEYS:
             raise PluginError(
                 f"{cls.Config.__qualname__}.{each.name} cannot be a setting: {each.name} is a"
                 " reserved key of every plugin entry",
                 "rename the field",
             )
-    return _section(cls.Config, f"plugin {cls.name}")
+    return _section_from_dataclass(cls.Config, f"plugin {cls.name}")
 
 
-def check(
-    cls: type[Plugin[Any]], written: Mapping[str, Any]
+def check_settings(
+    cls: type[Plugin[Any]], raw: Mapping[str, Any]
 ) -> dict[str, Any] | list[ErrorDetails]:
     """
     Return a plugin's settings as plain values with defaults, or a list of validation errors.
@@ -94,102 +101,102 @@ def check(
     the whole table. Raises PluginError if the `Config` class itself is faulty.
     """
     try:
-        return _checked(cls, written)
+        return _validate_settings(cls, raw)
     except PluginError:
         raise
-    except FAILURES as error:  # such as unresolvable types, or defaults that raise
+    except PLUGIN_FAILURES as error:  # such as unresolvable types, or defaults that raise
         file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
         raise PluginError(
-            f"{cls.__name__}.Config cannot be used: {described(error)}",
+            f"{cls.__name__}.Config cannot be used: {format_error(error)}",
             file=file,
-            line=line_in(error, file),
+            line=traceback_line(error, file),
         ) from None
 
 
-def _checked(
-    cls: type[Plugin[Any]], written: Mapping[str, Any]
+def _validate_settings(
+    cls: type[Plugin[Any]], raw: Mapping[str, Any]
 ) -> dict[str, Any] | list[ErrorDetails]:
-    section = section_for(cls)
+    section = build_settings_section(cls)
     try:
-        read = section.model_validate(dict(written))
+        parsed = section.model_validate(dict(raw))
     except ValidationError as error:
         return error.errors(include_url=False, include_input=False)
-    values = read.model_dump(context=REVEALED)
+    values = parsed.model_dump(context=DUMP_PLAINTEXT)
     json.dumps(values)  # Workers receive JSON, so fail now on a default that is not serialisable.
     try:
-        configure(cls, values)
+        build_config(cls, values)
     except ValueError as error:
-        message = str(error) or described(error)
+        message = str(error) or format_error(error)
         context = {"message": message, "hint": "", "at": ()}
         return [{"type": "accord", "loc": (), "msg": message, "input": None, "ctx": context}]
     return values
 
 
-def secrets_of(cls: type[Plugin[Any]]) -> list[str]:
+def secret_paths(cls: type[Plugin[Any]]) -> list[str]:
     """Return the dotted paths of secret settings. `*` matches any list index or table key."""
-    return marked_in(cls, "secret")
+    return marked_paths(cls, "secret")
 
 
-def marked_in(cls: type[Plugin[Any]], *sorts: str) -> list[str]:
-    """Return the paths of settings marked with any of `sorts`, in the format of `secrets_of`."""
-    marks = [Marked(sort) for sort in sorts]
-    return [] if cls.Config is None else list(_marked_in(cls.Config, marks, ""))
+def marked_paths(cls: type[Plugin[Any]], *kinds: str) -> list[str]:
+    """Return the paths of settings marked with any of `kinds`, in the format of `secret_paths`."""
+    marks = [ParserTag(type_) for type_ in kinds]
+    return [] if cls.Config is None else list(_walk_marked_paths(cls.Config, marks, ""))
 
 
-def _marked_in(sort: Any, marks: list[Marked], path: str) -> Iterator[str]:
-    origin, inner = typing.get_origin(sort), typing.get_args(sort)
+def _walk_marked_paths(type_: Any, marks: list[ParserTag], path: str) -> Iterator[str]:
+    origin, inner = typing.get_origin(type_), typing.get_args(type_)
     if origin is Annotated and any(mark in inner for mark in marks):
         yield path
-    elif isinstance(sort, type) and dataclasses.is_dataclass(sort):
-        for name, hint in hints_of(sort).items():
-            yield from _marked_in(hint, marks, f"{path}.{name}" if path else name)
+    elif isinstance(type_, type) and dataclasses.is_dataclass(type_):
+        for name, hint in field_types(type_).items():
+            yield from _walk_marked_paths(hint, marks, f"{path}.{name}" if path else name)
     elif origin in (list, dict):
-        yield from _marked_in(inner[-1], marks, f"{path}.*")
+        yield from _walk_marked_paths(inner[-1], marks, f"{path}.*")
     else:
         for each in inner:
-            yield from _marked_in(each, marks, path)
+            yield from _walk_marked_paths(each, marks, path)
 
 
 @lru_cache(maxsize=256)
-def _section(config: type, noun: str) -> type[Section]:
-    hints = hints_of(config)
+def _section_from_dataclass(config: type, noun: str) -> type[Section]:
+    hints = field_types(config)
     fields: dict[str, Any] = {}
     for each in dataclasses.fields(config):
-        if each.name.startswith(NO_KEYS):
+        if each.name.startswith(RESERVED_PREFIXES):
             raise PluginError(
                 f"{config.__qualname__}.{each.name} is not a valid setting name",
-                f"setting names must not start with {' or '.join(NO_KEYS)}",
+                f"setting names must not start with {' or '.join(RESERVED_PREFIXES)}",
             )
-        sort = _kind_of(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
-        about = str(each.metadata.get("about", ""))
+        type_ = _map_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
+        description = str(each.metadata.get("about", ""))
         if each.default_factory is not dataclasses.MISSING:
             fields[each.name] = (
-                sort,
-                Field(default_factory=each.default_factory, description=about),
+                type_,
+                Field(default_factory=each.default_factory, description=description),
             )
         elif each.default is not dataclasses.MISSING:
-            fields[each.name] = (sort, Field(default=each.default, description=about))
+            fields[each.name] = (type_, Field(default=each.default, description=description))
         else:
-            fields[each.name] = (sort, Field(description=about))
+            fields[each.name] = (type_, Field(description=description))
     with warnings.catch_warnings():
         # A setting named `copy` or `json` shadows a pydantic method, which is unused here.
         warnings.simplefilter("ignore", UserWarning)
-        made = create_model(config.__qualname__, __base__=Section, **fields)
-    made.noun = noun
-    return made
+        model = create_model(config.__qualname__, __base__=Section, **fields)
+    model.noun = noun
+    return model
 
 
-def _kind_of(sort: Any, where: str, noun: str) -> Any:
+def _map_type(type_: Any, where: str, noun: str) -> Any:
     """Map a type that a plugin declares to the annotated type that validates it."""
-    inner = typing.get_args(sort)
-    if typing.get_origin(sort) is Annotated:
-        marks = [mark for mark in inner[1:] if isinstance(mark, Marked)]
+    inner = typing.get_args(type_)
+    if typing.get_origin(type_) is Annotated:
+        marks = [mark for mark in inner[1:] if isinstance(mark, ParserTag)]
         if marks:
-            return Annotated[inner[0], KINDS[marks[0].sort]]
-        return _kind_of(inner[0], where, noun)
-    if isinstance(sort, type) and dataclasses.is_dataclass(sort):
-        return _section(sort, noun)
-    found = PLAIN.get(sort) or _kind_of_several(sort, where, noun)
+            return Annotated[inner[0], VALUE_TYPES[marks[0].parser]]
+        return _map_type(inner[0], where, noun)
+    if isinstance(type_, type) and dataclasses.is_dataclass(type_):
+        return _section_from_dataclass(type_, noun)
+    found = SCALAR_TYPES.get(type_) or _map_generic_type(type_, where, noun)
     if found is None:
         raise PluginError(
             f"{where} has a type that cannot be set in a config file",
@@ -199,16 +206,16 @@ def _kind_of(sort: Any, where: str, noun: str) -> Any:
     return found
 
 
-def _kind_of_several(sort: Any, where: str, noun: str) -> Any:
-    """Like `_kind_of`, for optional, list, dict and Literal types. Return None for others."""
-    origin, inner = typing.get_origin(sort), typing.get_args(sort)
+def _map_generic_type(type_: Any, where: str, noun: str) -> Any:
+    """Like `_map_type`, for optional, list, dict and Literal types. Return None for others."""
+    origin, inner = typing.get_origin(type_), typing.get_args(type_)
     if origin in (typing.Union, types.UnionType) and types.NoneType in inner and len(inner) == 2:
         known = next(each for each in inner if each is not types.NoneType)
-        return _kind_of(known, where, noun) | None
+        return _map_type(known, where, noun) | None
     if origin is list:
-        return Annotated[list[_kind_of(inner[0], where, noun)], OrOne()]  # type: ignore[misc]
+        return Annotated[list[_map_type(inner[0], where, noun)], AllowSingle()]  # type: ignore[misc]
     if origin is dict and inner[0] is str:
-        return dict[str, _kind_of(inner[1], where, noun)]  # type: ignore[misc]
+        return dict[str, _map_type(inner[1], where, noun)]  # type: ignore[misc]
     if origin is Literal and all(isinstance(each, str) for each in inner):
         return Annotated[str, Choice(tuple(inner))]
     return None

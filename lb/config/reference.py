@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from lb.config.doc import HOST_NAME, REQUIRED, describe, keys
+from lb.config.doc import HOST_NAME_DEFAULT, REQUIRED, describe_key, list_keys
 
-HEAD = """\
+PAGE_HEADER = """\
 # Configuration reference
 
 This page lists every key of the config file, `lb.toml`, with its type and default.
@@ -27,16 +27,16 @@ _TABLE = re.compile(r"  keys:$", re.MULTILINE)
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the page, in Markdown."""
-    return HEAD + "".join(f"{line}\n" for line in _lines())
+    return PAGE_HEADER + "".join(f"{line}\n" for line in _page_lines())
 
 
-def _lines() -> Iterator[str]:
+def _page_lines() -> Iterator[str]:
     top = ""
-    for key in keys():
-        text = describe(key)
-        about = " ".join(
+    for key in list_keys():
+        text = describe_key(key)
+        description = " ".join(
             re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M)
         )
         first, _, rest = key.partition(".")
@@ -45,30 +45,30 @@ def _lines() -> Iterator[str]:
             top = first
             yield from ("", f"## `{text.splitlines()[0]}`")
             if is_table:
-                yield from ("", _markdown(about))
+                yield from ("", _to_markdown(description))
             if first == "upstream_defaults":
                 continue  # Its keys are listed under [upstream.NAME].
             yield ""
             yield from ("| Key | Description | Type | Default |", "|---|---|---|---|")
         if is_table and not rest:
             continue
-        kind = "table" if is_table else _markdown(_said(text, "type"))
-        default = "" if is_table else _said(text, "default")
-        cells = (f"`{rest or first}`", _markdown(about), kind, default)
+        kind = "table" if is_table else _to_markdown(_extract_field(text, "type"))
+        default = "" if is_table else _extract_field(text, "default")
+        cells = (f"`{rest or first}`", _to_markdown(description), kind, default)
         yield f"| {' | '.join(each.replace('|', chr(92) + '|') for each in cells)} |"
 
 
-def _markdown(text: str) -> str:
+def _to_markdown(text: str) -> str:
     """Format quoted values and section names as code, so that Markdown leaves them alone."""
     return _LITERAL.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
-def _said(text: str, what: str) -> str:
-    found = re.search(rf"^  {what}: (.*)$", text, re.MULTILINE)
+def _extract_field(text: str, label: str) -> str:
+    found = re.search(rf"^  {label}: (.*)$", text, re.MULTILINE)
     value = found[1] if found else ""
-    is_code = what == "default" and value not in ("", "none", HOST_NAME, REQUIRED)
+    is_code = label == "default" and value not in ("", "none", HOST_NAME_DEFAULT, REQUIRED)
     return f"`{value}`" if is_code else value
 
 
 if __name__ == "__main__":
-    print(page(), end="")  # noqa: T201  # `make docs` captures the output.
+    print(render_page(), end="")  # noqa: T201  # `make docs` captures the output.

@@ -3,7 +3,7 @@ A config that was rolled out to the cluster, as each instance stores it in its d
 
 The text is stored as submitted, because each instance resolves `${VAR}` and file names itself. A
 leading comment line identifies the rollout. A rollout replaces everything in the instance's own
-config file except the sections in `OWN`.
+config file except the sections in `LOCAL_SECTIONS`.
 """
 
 from __future__ import annotations
@@ -19,43 +19,50 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from lb.config.toml_positions import ScanError, scan
+from lb.config.toml_positions import ScanError, scan_positions
 
-KEPT_FILE = "rollout.toml"
-OFFERED_FILE = "rollout-offered.toml"  # the candidate during the vote
-OWN = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # instance-local sections
+ROLLOUT_FILE = "rollout.toml"
+CANDIDATE_FILE = "rollout-offered.toml"  # the candidate during the vote
+LOCAL_SECTIONS = (
+    "node",
+    "cluster",
+    "admin",
+    "kubernetes",
+    "log",
+    "access_log",
+)  # instance-local sections
 DIGEST_LENGTH = 16
-HEAD = "# Rolled out by `lb rollout`, which replaces this file: "
+HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 
-_LETTER = re.compile(r"[^\n]")
+_NON_NEWLINE = re.compile(r"[^\n]")
 _BEGINS_WITH_TABLE = re.compile(r"(?:[ \t\n]|#[^\n]*)*(?:\[|\Z)")
 
 
 @dataclass(frozen=True, slots=True)
-class Rolled:
-    """A rollout's text. `instead_of` is the `digest_of` the local config that it replaced."""
+class StoredRollout:
+    """A rollout's text. `instead_of` is the `shared_digest` the local config that it replaced."""
 
     id: int
     name: str
     text: str
-    instead_of: str = ""
+    replaced_digest: str = ""
 
     def to_bytes(self) -> bytes:
         """Serialise to the content of the rollout file."""
-        what = {"rollout": self.id, "name": self.name, "instead_of": self.instead_of}
-        return f"{HEAD}{json.dumps(what)}\n{self.text}".encode()
+        header = {"rollout": self.id, "name": self.name, "instead_of": self.replaced_digest}
+        return f"{HEADER_PREFIX}{json.dumps(header)}\n{self.text}".encode()
 
     @classmethod
-    def from_bytes(cls, content: bytes) -> Rolled:
+    def from_bytes(cls, content: bytes) -> StoredRollout:
         """Parse a rollout file. Raises ValueError if it has no valid header."""
         head, _, text = content.decode().partition("\n")
-        if not head.startswith(HEAD):
+        if not head.startswith(HEADER_PREFIX):
             raise ValueError(
                 "the saved config does not start with the header that `lb rollout apply` adds"
             )
-        what = json.loads(head.removeprefix(HEAD))
+        header = json.loads(head.removeprefix(HEADER_PREFIX))
         try:
-            return cls(int(what["rollout"]), str(what["name"]), text, str(what["instead_of"]))
+            return cls(int(header["rollout"]), str(header["name"]), text, str(header["instead_of"]))
         except (KeyError, TypeError) as error:
             raise ValueError(
                 f"the header of the saved rollout config has no {error} field"
@@ -63,12 +70,13 @@ class Rolled:
 
 
 @dataclass(frozen=True, slots=True)
-class InPlace:
+class AppliedRollout:
     """
     The rollout that a config was loaded with, and how the local config file relates to it.
 
-    `instead_of` is the current `digest_of` the local file. `differs` means that its shared sections
-    differ from the rollout. `strays` means that they differ and were also edited after the rollout.
+    `instead_of` is the current `shared_digest` the local file. `differs` means that its shared
+    sections differ from the rollout. `strays` means that they differ and were also edited after the
+    rollout.
     """
 
     id: int
@@ -78,27 +86,27 @@ class InPlace:
     differs: bool = False
 
 
-def kept_in(data_dir: str) -> Rolled | None:
+def read_stored_rollout(data_dir: str) -> StoredRollout | None:
     """Return this instance's stored rollout, or None if it is missing or unreadable."""
-    return read(Path(data_dir) / KEPT_FILE)
+    return read_rollout_file(Path(data_dir) / ROLLOUT_FILE)
 
 
-def read(path: Path) -> Rolled | None:
+def read_rollout_file(path: Path) -> StoredRollout | None:
     """Read a rollout file, or return None if it is missing or invalid."""
     try:
-        return Rolled.from_bytes(path.read_bytes())
+        return StoredRollout.from_bytes(path.read_bytes())
     except (OSError, ValueError):
         return None
 
 
-def digest_of(tree: Mapping[str, Any]) -> str:
-    """Return a digest of the shared sections, which are all except those in `OWN`."""
-    shared = {key: value for key, value in tree.items() if key not in OWN}
+def shared_digest(tree: Mapping[str, Any]) -> str:
+    """Return a digest of the shared sections, which are all except those in `LOCAL_SECTIONS`."""
+    shared = {key: value for key, value in tree.items() if key not in LOCAL_SECTIONS}
     text = json.dumps(shared, sort_keys=True, default=str)
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:DIGEST_LENGTH]
 
 
-def joined(path: str, within: tuple[str, ...] = ()) -> str:
+def inline_includes(path: str, ancestors: tuple[str, ...] = ()) -> str:
     """
     Read a config file with its includes inlined, because a rollout is a single text.
 
@@ -107,39 +115,39 @@ def joined(path: str, within: tuple[str, ...] = ()) -> str:
     text = Path(path).read_text(encoding="utf-8").replace("\r\n", "\n")
     try:
         include = tomllib.loads(text).get("include", [])
-        rest, _ = without(text, ("include",))
+        rest, _ = strip_sections(text, ("include",))
     except (ValueError, ScanError, RecursionError):
         return text
     patterns = include if isinstance(include, list) else [include]
     if not all(isinstance(pattern, str) for pattern in patterns):
         return text
-    folder, real = os.path.dirname(path), os.path.realpath(path)
-    if real in within:
+    directory, real = os.path.dirname(path), os.path.realpath(path)
+    if real in ancestors:
         raise ValueError(f"{path} includes itself")
     for pattern in patterns:
         names = [pattern]
         if glob.has_magic(pattern):
-            names = sorted(glob.glob(pattern, root_dir=folder or "."))
+            names = sorted(glob.glob(pattern, root_dir=directory or "."))
         for name in names:
-            more = joined(os.path.join(folder, name), (*within, real))
-            if not _BEGINS_WITH_TABLE.match(more):
+            included = inline_includes(os.path.join(directory, name), (*ancestors, real))
+            if not _BEGINS_WITH_TABLE.match(included):
                 raise ValueError(f"{name} has keys before its first [table]: move them to {path}")
-            rest += f"\n# From {name}\n{more}"
+            rest += f"\n# From {name}\n{included}"
     return rest
 
 
-def without_own(text: str) -> tuple[str, list[str]]:
+def strip_local_sections(text: str) -> tuple[str, list[str]]:
     """Blank out the instance-local sections; return the text and the sections found."""
-    return without(text, OWN)
+    return strip_sections(text, LOCAL_SECTIONS)
 
 
-def without(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
+def strip_sections(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
     """
     Blank out the top-level `keys` of a TOML text; return the text and the keys found.
 
     Line numbers are preserved, so that errors point to the right lines.
     """
-    statements = scan(text).statements
+    statements = scan_positions(text).statements
     if not statements:
         return text, []
     ends = [start for _, start in statements[1:]] + [len(text)]
@@ -149,6 +157,6 @@ def without(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
         piece = text[start:end]
         if key in keys:
             found[str(key)] = None
-            piece = _LETTER.sub("", piece)
+            piece = _NON_NEWLINE.sub("", piece)
         pieces.append(piece)
     return "".join(pieces), list(found)

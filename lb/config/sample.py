@@ -7,12 +7,12 @@ from pathlib import Path
 from lb.errors import OperatorError
 
 _PACKAGE = Path(__file__).parent.parent
-_PLACES = (_PACKAGE / "_conf" / "lb.toml", _PACKAGE.parent / "conf" / "lb.toml")
+_SAMPLE_PATHS = (_PACKAGE / "_conf" / "lb.toml", _PACKAGE.parent / "conf" / "lb.toml")
 
 
-def sample() -> str:
+def read_sample_config() -> str:
     """Return the annotated file that `lb init` writes, from the wheel or from a checkout."""
-    for place in _PLACES:
-        if place.is_file():
-            return place.read_text(encoding="utf-8")
-    raise OperatorError(f"{_PLACES[0]} is missing", "reinstall Accord")
+    for path in _SAMPLE_PATHS:
+        if path.is_file():
+            return path.read_text(encoding="utf-8")
+    raise OperatorError(f"{_SAMPLE_PATHS[0]} is missing", "reinstall Accord")

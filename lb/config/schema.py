@@ -3,7 +3,7 @@ The config schema: every key with its type, default and description.
 
 Attribute names are the key names. `lb check`, `lb config doc`, the JSON Schema and the list of keys
 that need a restart all derive from this schema. A planned key that this release does not support is
-listed in its section's `later`, so that it gets a specific error.
+listed in its section's `planned_keys`, so that it gets a specific error.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from pydantic import (
     model_validator,
 )
 
-from lb.config import static_files as served
+from lb.config import static_files
 from lb.config.acme import Acme, Certificate
 from lb.config.admin import Admin, AdminTls, Token
-from lb.config.cluster import Group, GroupTls
+from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
     ErrorStatus,
     HeaderName,
@@ -42,20 +42,20 @@ from lb.config.http_types import (
     UrlPath,
 )
 from lb.config.kubernetes import Kubernetes
-from lb.config.plugin_refs import Carrier, Plugins, Use
-from lb.config.secrets import Expected, without_passwords
+from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternals
+from lb.config.secrets import HeaderMatchValue, redact_passwords
 from lb.config.section import (
+    Bool,
     Bytes,
     File,
-    Named,
+    NameStr,
+    OneOrMany,
+    PositiveSeconds,
     Seconds,
     Section,
-    Several,
-    SomeSeconds,
     String,
-    Switch,
-    internal,
-    restart,
+    internal_field,
+    restart_setting,
     setting,
 )
 from lb.config.upstreams import (
@@ -70,23 +70,23 @@ from lb.config.upstreams import (
 )
 from lb.config.value_types import (
     NAME_MAX,
+    AllowSingle,
     ByteRate,
     Choice,
     DnsServer,
+    Integer,
     ListenAddress,
     LogFormat,
+    LogOutput,
     Name,
-    OrOne,
-    Output,
-    Served,
-    Share,
+    Percentage,
+    PublicText,
     Size,
-    Whole,
-    Workers,
-    shown,
-    wrong,
+    WorkerCount,
+    quote_value,
+    value_error,
 )
-from lb.support.linux import cores
+from lb.support.linux import available_cpus
 
 __all__ = [
     "AccessLog",
@@ -95,10 +95,10 @@ __all__ = [
     "AdminTls",
     "Backend",
     "Certificate",
+    "Cluster",
+    "ClusterTls",
     "Config",
     "Drain",
-    "Group",
-    "GroupTls",
     "Health",
     "Keepalive",
     "Listener",
@@ -106,6 +106,7 @@ __all__ = [
     "ListenerTimeouts",
     "Log",
     "Node",
+    "PluginEntry",
     "Plugins",
     "Respond",
     "Retries",
@@ -115,7 +116,6 @@ __all__ = [
     "Upstream",
     "UpstreamTimeouts",
     "UpstreamTls",
-    "Use",
 ]
 
 WORKERS_MAX = 256
@@ -124,35 +124,35 @@ REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
 
 
-def host_name() -> str:
+def default_node_name() -> str:
     """Return the host name, sanitised to a valid name. This is the default of `node.name`."""
     name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:NAME_MAX]
     return name if name.strip(".") else "lb"
 
 
-class Node(Carrier):
+class Node(SectionWithInternals):
     """Settings of this instance, which are never shared with other cluster members."""
 
     noun = "[node]"
 
-    name: Named = restart(
-        host_name,
+    name: NameStr = restart_setting(
+        default_node_name,
         "Name of this instance. It must be unique within the cluster. Defaults to the host name.",
         "a",
     )
-    data_dir: String = restart(
+    data_dir: String = restart_setting(
         "lb-data",
         "Directory for persistent state, such as the registry (the replicated record of backends)."
         " Defaults to $STATE_DIRECTORY if that is set. A relative path is relative to the config"
         " file.",
         "/var/lib/lb",
     )
-    resolver: Several[Annotated[str, DnsServer()]] = setting(
+    resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
         'DNS servers to query, as "IP" or "IP:PORT". If empty, the system\'s DNS servers are used.',
         ["127.0.0.1:5353"],
     )
-    workers: Annotated[int | Literal["auto"], Workers(WORKERS_MAX)] = restart(
+    workers: Annotated[int | Literal["auto"], WorkerCount(WORKERS_MAX)] = restart_setting(
         "auto",
         'Number of worker processes. "auto" starts one per CPU core, or fewer if a container or'
         " systemd unit has a CPU limit.",
@@ -167,21 +167,21 @@ class Node(Carrier):
     drain_timeout: Seconds = setting(
         30.0, "On shutdown, how long to wait for in-flight requests to finish."
     )
-    needs_backends: Switch = setting(
+    needs_backends: Bool = setting(
         False,
         "Fail readiness checks whenever this instance has no usable backend. If false, they fail"
         " in that case only if another cluster member still has a usable backend.",
     )
-    watch: Switch = setting(False, "Reload automatically when a config file changes.")
-    private: list[str] = internal([], "*private")  # See `with_private`.
-    public_files: bool = internal(False, "*public_files")
+    watch: Bool = setting(False, "Reload automatically when a config file changes.")
+    private: list[str] = internal_field([], "*private")  # See `with_private_paths`.
+    public_files: bool = internal_field(False, "*public_files")
     # configured path -> real path
-    served_directories: dict[str, str] = internal({}, "*served_directories")
+    served_directories: dict[str, str] = internal_field({}, "*served_directories")
 
     def worker_count(self) -> int:
         """Return the number of workers to start on this machine."""
         if self.workers == "auto":
-            return min(WORKERS_MAX, cores())
+            return min(WORKERS_MAX, available_cpus())
         return self.workers
 
 
@@ -190,15 +190,15 @@ class Log(Section):
 
     noun = "[log]"
 
-    level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart(
+    level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart_setting(
         "info", "Minimum severity of the messages to log."
     )
-    output: Annotated[str, Output(options=("stderr", "stdout"))] = restart(
+    output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_setting(
         "stderr",
         'Destination of the log: "stderr", "stdout" or a file. A relative path is relative to the'
         " config file.",
     )
-    format: Annotated[str, Choice(("text", "json"))] = restart(
+    format: Annotated[str, Choice(("text", "json"))] = restart_setting(
         "text",
         'Log format: "text" for human-readable lines, or "json" for one JSON object per line.',
     )
@@ -209,7 +209,7 @@ class AccessLog(Section):
 
     noun = "[access_log]"
 
-    output: Annotated[str, Output(options=("stdout", "off"))] = setting(
+    output: Annotated[str, LogOutput(options=("stdout", "off"))] = setting(
         "stdout",
         'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path'
         " is relative to the config file.",
@@ -222,7 +222,7 @@ class AccessLog(Section):
         "combined",
         '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
     )
-    redact: Several[String] = setting(
+    redact: OneOrMany[String] = setting(
         [],
         'Data to omit from the access log: "query" for query strings, or the names of headers.',
         ["query", "referer"],
@@ -234,7 +234,7 @@ class ListenerLimits(Section):
 
     noun = "a listener's limits"
 
-    connections: Annotated[int, Whole(1, CONNECTIONS_MAX)] = setting(
+    connections: Annotated[int, Integer(1, CONNECTIONS_MAX)] = setting(
         10_000,
         "Maximum number of open client connections on this instance. The limit is divided among"
         " the workers.",
@@ -242,13 +242,13 @@ class ListenerLimits(Section):
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
         32 * 1024, "Maximum total size of a request's headers. Larger requests get a 431 response."
     )
-    headers: Annotated[int, Whole(1, 10_000)] = setting(
+    headers: Annotated[int, Integer(1, 10_000)] = setting(
         100, "Maximum number of headers in a request. Requests with more get a 431 response."
     )
     request_line: Annotated[int, Size(64, 1 << 20)] = setting(
         8 * 1024, "Maximum length of the request line. Longer requests get a 414 response."
     )
-    connections_per_client: Annotated[int, Whole(0, CONNECTIONS_MAX)] = setting(
+    connections_per_client: Annotated[int, Integer(0, CONNECTIONS_MAX)] = setting(
         0,
         "Maximum number of open connections from one client IP address (for IPv6, from one /64"
         " network). The limit is divided among the workers. Further connections get a 429"
@@ -266,33 +266,33 @@ class ListenerTimeouts(Section):
 
     noun = "a listener's timeouts"
 
-    header: SomeSeconds = setting(
+    header: PositiveSeconds = setting(
         10.0,
         "Time allowed for receiving a request's headers, counted from its first byte. Slower"
         " requests get a 408 response.",
     )
-    stall: SomeSeconds = setting(
+    stall: PositiveSeconds = setting(
         30.0,
         "Maximum time without progress while reading a request body from the client or writing a"
         " response body to it.",
     )
-    idle: SomeSeconds = setting(
+    idle: PositiveSeconds = setting(
         75.0, "How long an idle keep-alive connection stays open between requests."
     )
 
 
-class Listener(Carrier):
+class Listener(SectionWithInternals):
     """A listener, which accepts client connections on one or more addresses."""
 
     noun = "a listener"
 
-    address: Annotated[list[Annotated[str, ListenAddress()]], OrOne(), Field(min_length=1)] = (
-        setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
-    )
-    upstream: Named | None = setting(
+    address: Annotated[
+        list[Annotated[str, ListenAddress()]], AllowSingle(), Field(min_length=1)
+    ] = setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
+    upstream: NameStr | None = setting(
         None, "Default upstream, which receives the requests that match no route.", "app"
     )
-    tls: Several[Certificate] = setting(
+    tls: OneOrMany[Certificate] = setting(
         [],
         "Enable TLS with these certificates. The certificate is selected by server name (SNI), and"
         " the first one is the default. Certificates are reloaded when their files change.",
@@ -317,18 +317,18 @@ class Listener(Carrier):
         " once shutdown begins.",
         "/-/ready",
     )
-    trusted_proxies: Several[Annotated[str, Network()]] = setting(
+    trusted_proxies: OneOrMany[Annotated[str, Network()]] = setting(
         [],
         "Proxies whose X-Forwarded-* and PROXY protocol headers are trusted: networks, IP"
         ' addresses, or "unix" for clients on a Unix socket.',
         ["10.0.0.0/8", "::1"],
     )
-    proxy_protocol: Switch = setting(
+    proxy_protocol: Bool = setting(
         False,
         "Require a PROXY protocol header (version 1 or 2) at the start of each connection, before"
         " any TLS handshake. Only trusted_proxies can then connect.",
     )
-    http2: Switch = setting(
+    http2: Bool = setting(
         True,
         "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c)"
         " without TLS.",
@@ -338,7 +338,7 @@ class Listener(Carrier):
     )
     timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")
 
-    plugins: Several[Use] = setting(
+    plugins: OneOrMany[PluginEntry] = setting(
         [], "Plugins that run, in this order, for every request on this listener.", ["request_id"]
     )
     error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
@@ -348,19 +348,19 @@ class Listener(Carrier):
         " {upstream} and {detail}.",
         {"502": "down.html", "503": "down.html", "504": "down.html"},
     )
-    replace_errors: Several[Annotated[int, Whole(400, 599)]] = setting(
+    replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
         "Status codes for which a backend's response is also replaced with the page from"
         " error_pages.",
         [502, 503],
     )
-    pages: dict[str, dict[str, str]] = internal({}, "*pages")
+    pages: dict[str, dict[str, str]] = internal_field({}, "*pages")
 
     @model_validator(mode="after")
-    def _errors_have_pages(self) -> Listener:
+    def _check_error_pages(self) -> Listener:
         for status in self.replace_errors:
             if str(status) not in self.error_pages:
-                raise wrong(
+                raise value_error(
                     f"error_pages has no page for {status}",
                     f'add {status} = "{status}.html" to error_pages',
                     at=("replace_errors",),
@@ -368,9 +368,9 @@ class Listener(Carrier):
         return self
 
     @model_validator(mode="after")
-    def _somebody_is_believed(self) -> Listener:
+    def _check_proxy_protocol(self) -> Listener:
         if self.proxy_protocol and not self.trusted_proxies:
-            raise wrong(
+            raise value_error(
                 "proxy_protocol requires trusted_proxies; otherwise every connection is rejected",
                 'add trusted_proxies = ["10.0.0.0/8"]',
                 at=("proxy_protocol",),
@@ -378,21 +378,21 @@ class Listener(Carrier):
         return self
 
     @model_validator(mode="after")
-    def _tls_fits(self) -> Listener:
+    def _check_tls(self) -> Listener:
         if not self.tls:
             for key in ("tls_min", "client_auth", "client_ca"):
                 if key in self.model_fields_set and getattr(self, key) != (
                     type(self).model_fields[key].default
                 ):
-                    raise wrong(f"{key} has no effect without tls", "add tls", at=(key,))
+                    raise value_error(f"{key} has no effect without tls", "add tls", at=(key,))
         elif self.client_auth != "none" and self.client_ca is None:
-            raise wrong(
+            raise value_error(
                 "client_auth requires client_ca to verify client certificates",
                 'add client_ca = "clients-ca.pem"',
                 at=("client_auth",),
             )
         elif self.client_auth == "none" and self.client_ca is not None:
-            raise wrong(
+            raise value_error(
                 'client_ca has no effect while client_auth is "none"',
                 'add client_auth = "require"',
                 at=("client_ca",),
@@ -436,7 +436,7 @@ class RouteCache(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _switch(cls, value: object) -> object:
+    def _expand_true(cls, value: object) -> object:
         return {} if value is True else value
 
 
@@ -445,22 +445,24 @@ class Respond(Section):
 
     noun = "a fixed response"
 
-    status: Annotated[int, Whole(200, 599)] = setting(..., "HTTP status code of the response.", 308)
+    status: Annotated[int, Integer(200, 599)] = setting(
+        ..., "HTTP status code of the response.", 308
+    )
     location: Annotated[str, Location()] | None = setting(
         None, "Redirect target, sent in the Location header.", "https://example.com/"
     )
-    body: Annotated[str, Served(lines=True, empty=True)] = setting(
+    body: Annotated[str, PublicText(lines=True, empty=True)] = setting(
         "", "Response body, sent as plain text."
     )
 
     @model_validator(mode="after")
-    def _status_fits(self) -> Respond:
+    def _check_status(self) -> Respond:
         if self.status in REDIRECTS and self.location is None:
-            raise wrong(
+            raise value_error(
                 f"a {self.status} response requires a location", 'add location = "https://..."'
             )
         if self.status in BODILESS and self.body:
-            raise wrong(
+            raise value_error(
                 f"a {self.status} response must not have a body", "remove body", at=("body",)
             )
         return self
@@ -472,7 +474,7 @@ def _target_kind(value: object) -> str:
 
 Target = Annotated[
     Annotated[Annotated[str, Name()], Tag("<name>")]
-    | Annotated[dict[Annotated[str, Name()], Annotated[float, Share()]], Tag("<split>")],
+    | Annotated[dict[Annotated[str, Name()], Annotated[float, Percentage()]], Tag("<split>")],
     Discriminator(_target_kind),
 ]
 
@@ -482,17 +484,17 @@ class Route(Section):
 
     noun = "a route"
 
-    listener: Several[Named] = setting(
+    listener: OneOrMany[NameStr] = setting(
         [],
         "Match only requests on these listeners. By default, the route applies to all listeners.",
         ["secure"],
     )
-    host: Several[Annotated[str, HostPattern()]] = setting(
+    host: OneOrMany[Annotated[str, HostPattern()]] = setting(
         [],
         'Match only requests for these host names. A name can start with the wildcard "*.".',
         ["api.example.com", "*.api.example.com"],
     )
-    path: Several[Annotated[str, PathPattern()]] = setting(
+    path: OneOrMany[Annotated[str, PathPattern()]] = setting(
         [],
         'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
         ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
@@ -500,13 +502,13 @@ class Route(Section):
         "/v1/",
         ["/v1/", "/v2/"],
     )
-    method: Several[Annotated[str, Method()]] = setting(
+    method: OneOrMany[Annotated[str, Method()]] = setting(
         [],
         "Match only these HTTP methods. Requests with other methods get a 405 response unless"
         " another route matches them.",
         ["GET", "POST"],
     )
-    header: dict[Annotated[str, HeaderName()], Annotated[str, Expected()]] = setting(
+    header: dict[Annotated[str, HeaderName()], Annotated[str, HeaderMatchValue()]] = setting(
         {},
         "Match only requests in which these headers have exactly these values.",
         {"x-canary": "1"},
@@ -529,13 +531,13 @@ class Route(Section):
         "Return a fixed response or redirect instead of forwarding the request to an upstream.",
         {"status": 308, "location": "https://example.com/"},
     )
-    files: File | None = served.FILES
-    fallback: Annotated[str, UrlPath()] | None = served.MISSING
-    cache_control: Annotated[str, served.FieldValue()] | None = served.CACHE_CONTROL
-    types: dict[Annotated[str, served.Ending()], Annotated[str, served.ContentType()]] = (
-        served.TYPES
-    )
-    external_symlinks: Switch = served.LINKS
+    files: File | None = static_files.FILES
+    fallback: Annotated[str, UrlPath()] | None = static_files.FALLBACK
+    cache_control: Annotated[str, static_files.HeaderValue()] | None = static_files.CACHE_CONTROL
+    types: dict[
+        Annotated[str, static_files.FileExtension()], Annotated[str, static_files.ContentType()]
+    ] = static_files.TYPES
+    external_symlinks: Bool = static_files.EXTERNAL_SYMLINKS
     body_max: Bytes | None = setting(
         None,
         "Maximum size of a request body. Larger requests get a 413 response. By default, there is"
@@ -546,7 +548,7 @@ class Route(Section):
         0.0,
         'Timeout for the entire request and response, including retries. "0s" means no timeout.',
     )
-    upgrade: Several[Annotated[str, UpgradeToken()]] = setting(
+    upgrade: OneOrMany[Annotated[str, UpgradeToken()]] = setting(
         ["websocket"],
         "Protocols that a request may upgrade to. An Upgrade header for any other protocol is"
         " removed.",
@@ -560,7 +562,7 @@ class Route(Section):
         {"default_ttl": "1s", "stale": "1m"},
     )
 
-    plugins: Several[Use] = setting(
+    plugins: OneOrMany[PluginEntry] = setting(
         [],
         "Plugins that run, in this order, for requests on this route. They run after the"
         " listener's plugins.",
@@ -569,17 +571,17 @@ class Route(Section):
 
     @field_validator("cache", mode="before")
     @classmethod
-    def _may_be_off(cls, value: object) -> object:
+    def _false_to_none(cls, value: object) -> object:
         return None if value is False else value
 
     @field_validator("header", mode="before")
     @classmethod
-    def _headers_differ(cls, value: object) -> object:
+    def _check_unique_headers(cls, value: object) -> object:
         seen: set[str] = set()
         for name in value if isinstance(value, dict) else ():
             if str(name).lower() in seen:
-                raise wrong(
-                    f"{shown(name)} is listed twice",
+                raise value_error(
+                    f"{quote_value(name)} is listed twice",
                     "header names are case-insensitive",
                     at=(name,),
                 )
@@ -587,33 +589,33 @@ class Route(Section):
         return value
 
     @model_validator(mode="after")
-    def _fits(self) -> Route:
+    def _check_destination(self) -> Route:
         if self.upstream is not None and self.respond is not None:
-            raise wrong(
+            raise value_error(
                 "a route must not have both upstream and respond",
                 "remove one of them",
                 at=("respond",),
             )
-        served.judge_files(self)
+        static_files.validate_static_files(self)
         if self.upstream is None and self.respond is None and self.files is None:
             hint = "add upstream, files or respond"
             if self.plugins:
                 hint += ", such as { status = 404 } for requests that no plugin answers"
-            raise wrong("this route has no destination", hint)
+            raise value_error("this route has no destination", hint)
         if self.upstream is None and self.cache is not None:
-            raise wrong("cache has no effect without an upstream", "remove it", at=("cache",))
+            raise value_error("cache has no effect without an upstream", "remove it", at=("cache",))
         if isinstance(self.upstream, dict):
             total = sum(self.upstream.values())
             if abs(total - 1) > 1e-6:
-                raise wrong(
-                    f"the percentages add up to {Share().write(round(total, 6))}",
+                raise value_error(
+                    f"the percentages add up to {Percentage().serialize(round(total, 6))}",
                     "they must add up to 100%",
                     at=("upstream",),
                 )
         return self
 
     @field_serializer("path")
-    def _path_as_written(self, paths: list[str]) -> Any:
+    def _serialize_path(self, paths: list[str]) -> Any:
         """Write a single path as a string: an older release, after a downgrade, expects that."""
         return paths[0] if len(paths) == 1 else paths
 
@@ -630,7 +632,7 @@ class Route(Section):
             "headers": tuple((header.lower(), value) for header, value in self.header.items()),
         }
 
-    def targets(self) -> list[str]:
+    def upstream_names(self) -> list[str]:
         """Return the names of the upstreams that this route can forward to."""
         if self.upstream is None:
             return []
@@ -642,7 +644,7 @@ class Config(Section):
 
     noun = "the config file"
 
-    serial: Annotated[int, Whole(0, 2**53)] | None = setting(
+    serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
         "Version number of this config file. Increase it to let the config file of a new cluster"
         " member change the backends that are already in the registry (the replicated record of"
@@ -656,7 +658,7 @@ class Config(Section):
     )
     log: Log = setting(Log(), "The daemon log, which records events and errors.")
     access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
-    cluster: Group | None = restart(
+    cluster: Cluster | None = restart_setting(
         None,
         "Clustering: replicate the backends and their state between instances. Without this"
         " section, the instance runs standalone.",
@@ -673,13 +675,13 @@ class Config(Section):
     cache: Cache = setting(
         Cache(), "The HTTP response cache. Enable caching with the `cache` key of a route."
     )
-    listener: dict[Named, Listener] = setting({}, "Listeners, which accept client connections.")
-    route: dict[Named, Route] = setting(
+    listener: dict[NameStr, Listener] = setting({}, "Listeners, which accept client connections.")
+    route: dict[NameStr, Route] = setting(
         {},
         "Routes, which match requests and decide how to handle them. The most specific route wins,"
         " regardless of the order in the file.",
     )
-    upstream: dict[Named, Upstream] = setting(
+    upstream: dict[NameStr, Upstream] = setting(
         {}, "Upstreams, which are named pools of backend servers."
     )
     upstream_defaults: Upstream | None = setting(
@@ -691,27 +693,27 @@ class Config(Section):
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:
-        plain = handler(self)
-        how = (info.context or {}).get("secrets")
-        return plain if how == "plain" else without_passwords(plain, marked=how == "marked")
+        data = handler(self)
+        mode = (info.context or {}).get("secrets")
+        return data if mode == "plain" else redact_passwords(data, marked=mode == "marked")
 
     @model_validator(mode="before")
     @classmethod
-    def _share_defaults(cls, value: object) -> object:
-        shared = value.get("upstream_defaults") if isinstance(value, dict) else None
-        if not isinstance(value, dict) or not isinstance(shared, dict):
+    def _apply_upstream_defaults(cls, value: object) -> object:
+        defaults = value.get("upstream_defaults") if isinstance(value, dict) else None
+        if not isinstance(value, dict) or not isinstance(defaults, dict):
             return value
         upstreams = value.get("upstream")
         if not isinstance(upstreams, dict):
             return value
-        merged = {name: _with_defaults(each, shared) for name, each in upstreams.items()}
+        merged = {name: _merge_defaults(each, defaults) for name, each in upstreams.items()}
         return {**value, "upstream": merged}
 
     @field_validator("upstream_defaults")
     @classmethod
-    def _backends_are_not_shared(cls, value: Upstream | None) -> Upstream | None:
+    def _reject_default_backends(cls, value: Upstream | None) -> Upstream | None:
         if value is not None and value.backends is not None:
-            raise wrong(
+            raise value_error(
                 "backends cannot be set in [upstream_defaults]",
                 "move them to an [upstream.NAME] table",
                 ("backends",),
@@ -719,13 +721,13 @@ class Config(Section):
         return value
 
 
-def _with_defaults(own: Any, shared: dict[str, Any]) -> Any:
-    """Merge `shared` defaults into `own` recursively. A non-table is left for validation."""
-    if not isinstance(own, dict):
-        return own
+def _merge_defaults(table: Any, defaults: dict[str, Any]) -> Any:
+    """Merge `defaults` defaults into `table` recursively. A non-table is left for validation."""
+    if not isinstance(table, dict):
+        return table
     inner = {
-        key: _with_defaults(own[key], value)
-        for key, value in shared.items()
-        if key in own and isinstance(value, dict)
+        key: _merge_defaults(table[key], value)
+        for key, value in defaults.items()
+        if key in table and isinstance(value, dict)
     }
-    return {**shared, **own, **inner}
+    return {**defaults, **table, **inner}

@@ -11,21 +11,28 @@ from typing import Any, TypeVar
 from pydantic_core import PydanticCustomError
 
 from lb.config.admin import Token
-from lb.config.cluster import Group
+from lb.config.cluster import Cluster
 from lb.config.cross_checks import Finding
-from lb.config.permission_hints import cure
+from lb.config.permission_hints import permission_hint
 from lb.config.schema import Acme, Config
-from lb.config.secrets import SHORT, PlainSecret, SharedSecrets, TokenText, read_file, weak
+from lb.config.secrets import (
+    WEAK_LENGTH,
+    BearerToken,
+    PlainSecret,
+    SharedSecrets,
+    read_secret_file,
+    weak_secret_warnings,
+)
 from lb.config.section import Section
 from lb.config.toml_positions import Path
-from lb.config.value_types import Kind
-from lb.support.safe_open import excuse
+from lb.config.value_types import ValueType
+from lb.support.safe_open import describe_read_error
 
 S = TypeVar("S", bound=Section)
 
 
 @dataclass(slots=True)
-class SecretsRead:
+class SecretsResult:
     """The config with its secrets filled in. It is usable only if `findings` is empty."""
 
     config: Config
@@ -34,107 +41,117 @@ class SecretsRead:
     texts: list[str] = field(default_factory=list)
 
 
-def secret_files(config: Config) -> tuple[str, ...]:
+def secret_file_paths(config: Config) -> tuple[str, ...]:
     """Return the paths of a config's secret files. A change to one is a config change."""
-    group, acme = config.cluster, config.acme
-    named = [each.token_file for each in config.admin.tokens]
-    named += [acme.secret_file, acme.eab_key_file]
-    named += [group.secret_file, group.store_password_file] if group else []
-    return tuple(filter(None, named))
+    cluster, acme = config.cluster, config.acme
+    paths = [each.token_file for each in config.admin.tokens]
+    paths += [acme.secret_file, acme.eab_key_file]
+    paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
+    return tuple(filter(None, paths))
 
 
-def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsRead:
+def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     """Read all secret files, whose paths must be absolute. `tree` is the config as written."""
-    reading = _Reading(config, tree)
-    update: dict[str, Any] = {"admin": reading.admin()}
+    reader = _SecretReader(config, tree)
+    update: dict[str, Any] = {"admin": reader.resolve_admin()}
     if config.acme.secret_file or config.acme.eab_key_file:
-        update["acme"] = reading.acme()
+        update["acme"] = reader.resolve_acme()
     if config.cluster is not None:
-        update["cluster"] = reading.group()
-    read = config.model_copy(update=update)
-    told = reading.odd + list(weak(tree, reading.texts))
-    texts = list(reading.texts.values())
-    return SecretsRead(read, reading.findings, told if not reading.findings else [], texts)
+        update["cluster"] = reader.resolve_cluster()
+    resolved = config.model_copy(update=update)
+    warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
+    texts = list(reader.texts.values())
+    return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], texts)
 
 
-class _Reading:
+class _SecretReader:
     def __init__(self, config: Config, tree: Mapping[str, Any]) -> None:
         self._config = config
         self._tree = tree
         self.findings: list[Finding] = []
-        self.odd: list[str] = []
+        self.warnings: list[str] = []
         self.texts: dict[str, str] = {}
 
-    def group(self) -> Group:
-        group = self._config.cluster
-        assert group is not None
+    def resolve_cluster(self) -> Cluster:
+        cluster = self._config.cluster
+        assert cluster is not None
         path: Path = ("cluster",)
-        group = self._filled(group, (*path, "secret_file"), SharedSecrets(), "secret")
-        return self._filled(group, (*path, "store_password_file"), PlainSecret(), "password")
+        cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
+        return self._fill_from_file(
+            cluster, (*path, "store_password_file"), PlainSecret(), "password"
+        )
 
-    def acme(self) -> Acme:
-        acme = self._filled(self._config.acme, ("acme", "secret_file"), PlainSecret(), "secret")
-        return self._filled(acme, ("acme", "eab_key_file"), PlainSecret(), "key")
+    def resolve_acme(self) -> Acme:
+        acme = self._fill_from_file(
+            self._config.acme, ("acme", "secret_file"), PlainSecret(), "secret"
+        )
+        return self._fill_from_file(acme, ("acme", "eab_key_file"), PlainSecret(), "key")
 
-    def admin(self) -> Any:
+    def resolve_admin(self) -> Any:
         admin = self._config.admin
-        written = self._tree.get("admin", {}).get("tokens")
+        raw = self._tree.get("admin", {}).get("tokens")
         seen: dict[str, str] = {}
         tokens = []
         for index, token in enumerate(admin.tokens):
-            path: Path = ("admin", "tokens", *([index] if isinstance(written, list) else []))
-            read = self._token(token, path)
-            if read.token and read.token in seen:
-                self._found(path, f'"{token.name}" has the same token as "{seen[read.token]}"')
-            seen[read.token] = token.name
-            tokens.append(read)
+            path: Path = ("admin", "tokens", *([index] if isinstance(raw, list) else []))
+            resolved = self._resolve_token(token, path)
+            if resolved.token and resolved.token in seen:
+                self._add_finding(
+                    path, f'"{token.name}" has the same token as "{seen[resolved.token]}"'
+                )
+            seen[resolved.token] = token.name
+            tokens.append(resolved)
         return admin.model_copy(update={"tokens": tokens})
 
-    def _token(self, token: Token, path: Path) -> Token:
+    def _resolve_token(self, token: Token, path: Path) -> Token:
         if token.token_file is None:
             if not token.token:
                 hint = f'add token_file = "{token.name}.token"'
-                self._found(path, f'token "{token.name}" has neither token nor token_file', hint)
+                self._add_finding(
+                    path, f'token "{token.name}" has neither token nor token_file', hint
+                )
             return token
-        what = f"admin.tokens {token.name}"
-        return self._filled(token, (*path, "token_file"), TokenText(), "token", what)
+        label = f"admin.tokens {token.name}"
+        return self._fill_from_file(token, (*path, "token_file"), BearerToken(), "token", label)
 
-    def _filled(self, section: S, path: Path, kind: Kind, noun: str, what: str = "") -> S:
+    def _fill_from_file(
+        self, section: S, path: Path, kind: ValueType, noun: str, label: str = ""
+    ) -> S:
         """Return `section` with KEY read from `KEY_file`, or unchanged if that is unset."""
         key = str(path[-1])
-        name, filled = getattr(section, key), key.removesuffix("_file")
+        name, target = getattr(section, key), key.removesuffix("_file")
         if name is None:
             return section
-        if getattr(section, filled):
-            self._found(
+        if getattr(section, target):
+            self._add_finding(
                 path,
                 f"the {noun} must be set either inline or in a file, not both",
                 "remove one of them",
             )
             return section
-        text = self._read(path, name, what or ".".join(map(str, path)))
+        text = self._read_file(path, name, label or ".".join(map(str, path)))
         try:
-            return section.model_copy(update={filled: kind.read(text.strip())})
+            return section.model_copy(update={target: kind.parse(text.strip())})
         except PydanticCustomError as error:
-            self._found(path, f"{name}: {error.message()}")
+            self._add_finding(path, f"{name}: {error.message()}")
             return section
 
-    def _read(self, path: Path, name: str, what: str) -> str:
+    def _read_file(self, path: Path, name: str, label: str) -> str:
         """Return a file's content, or record an error and return an empty string."""
         reason = hint = ""
         try:
-            text = self.texts[what] = read_file(name)
+            text = self.texts[label] = read_secret_file(name)
         except FileNotFoundError as error:
             base = os.path.basename(name)
-            if len(base) >= SHORT and "." not in base:  # more like a secret than a file name
+            if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name
                 key = str(path[-1])
                 message = "no such file; the value looks like a secret rather than a file name"
                 hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
                 self.findings.append(Finding(path, message, hint, secret=True))
                 return ""
-            reason = excuse(error)
+            reason = describe_read_error(error)
         except OSError as error:
-            reason, hint = excuse(error), cure(error, name)
+            reason, hint = describe_read_error(error), permission_hint(error, name)
         except UnicodeDecodeError:
             reason = "invalid UTF-8"
         except ValueError as error:
@@ -142,12 +159,12 @@ class _Reading:
         else:
             with suppress(OSError):  # The file may be in the middle of being replaced.
                 if os.stat(name).st_mode & 0o007:
-                    self.odd.append(f"{name} is world-readable: restrict it with `chmod o=`")
+                    self.warnings.append(f"{name} is world-readable: restrict it with `chmod o=`")
             if text.strip():
                 return text
             reason = "the file is empty"
-        self._found(path, f"{name}: {reason}", hint)
+        self._add_finding(path, f"{name}: {reason}", hint)
         return ""
 
-    def _found(self, path: Path, message: str, hint: str = "") -> None:
+    def _add_finding(self, path: Path, message: str, hint: str = "") -> None:
         self.findings.append(Finding(path, message, hint))

@@ -7,20 +7,30 @@ from typing import Annotated, Any, ClassVar, TypeVar, get_args
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
-from lb.config.value_types import Duration, FileName, Flag, Name, OrOne, Share, Size, Text, wrong
+from lb.config.value_types import (
+    AllowSingle,
+    Duration,
+    FileName,
+    Flag,
+    Name,
+    Percentage,
+    Size,
+    Text,
+    value_error,
+)
 
 T = TypeVar("T")
 
 # Common value types.
 String = Annotated[str, Text()]
-Named = Annotated[str, Name()]
+NameStr = Annotated[str, Name()]
 File = Annotated[str, FileName()]
-Switch = Annotated[bool, Flag()]
+Bool = Annotated[bool, Flag()]
 Seconds = Annotated[float, Duration()]
-SomeSeconds = Annotated[float, Duration(zero=False)]
-Fraction = Annotated[float, Share()]
+PositiveSeconds = Annotated[float, Duration(allow_zero=False)]
+Fraction = Annotated[float, Percentage()]
 Bytes = Annotated[int, Size()]
-Several = Annotated[list[T], OrOne()]  # also accepts a single value
+OneOrMany = Annotated[list[T], AllowSingle()]  # also accepts a single value
 
 
 class Section(BaseModel):
@@ -28,42 +38,42 @@ class Section(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
     noun: ClassVar[str]
-    later: ClassVar[frozenset[str]] = frozenset()
+    planned_keys: ClassVar[frozenset[str]] = frozenset()
 
 
-def require_pair(cert: str, key: str) -> None:
+def require_cert_and_key(cert: str, key: str) -> None:
     """Reject a certificate without a key, or a key without a certificate."""
     if bool(cert) != bool(key):
-        there, missing = ("cert", "key") if cert else ("key", "cert")
-        raise wrong(f"{there} requires {missing}", f"add {missing}", at=(there,))
+        present, missing = ("cert", "key") if cert else ("key", "cert")
+        raise value_error(f"{present} requires {missing}", f"add {missing}", at=(present,))
 
 
-def setting(default: Any, text: str, *examples: Any, **more: Any) -> Any:
+def setting(default: Any, text: str, *examples: Any, **kwargs: Any) -> Any:
     """Declare a key with its default (`...` if required), description and example values."""
-    how = "default_factory" if callable(default) else "default"
-    return Field(**{how: default}, description=text, examples=list(examples) or None, **more)
+    keyword = "default_factory" if callable(default) else "default"
+    return Field(**{keyword: default}, description=text, examples=list(examples) or None, **kwargs)
 
 
-def restart(default: Any, text: str, *examples: Any) -> Any:
+def restart_setting(default: Any, text: str, *examples: Any) -> Any:
     """Declare a key whose change takes effect only after a restart or `lb upgrade`."""
     return setting(default, text, *examples, json_schema_extra={"restart": True})
 
 
-def internal(default: Any, alias: str) -> Any:
+def internal_field(default: Any, alias: str) -> Any:
     """Declare a field that is passed between Accord's processes but is not a config key."""
     return Field(default, alias=alias, json_schema_extra={"internal": True})
 
 
-def keys_of(section: type[Section]) -> dict[str, FieldInfo]:
+def config_keys(section: type[Section]) -> dict[str, FieldInfo]:
     """Return a section's config keys, without its internal fields."""
     return {name: field for name, field in section.model_fields.items() if not _is_internal(field)}
 
 
-def section_in(annotation: Any) -> type[Section] | None:
+def find_section_type(annotation: Any) -> type[Section] | None:
     """Find the section in `dict[str, Listener]`, `Health | None`, `list[Backend] | None`."""
     if isinstance(annotation, type) and issubclass(annotation, Section):
         return annotation
-    inner = (section_in(each) for each in get_args(annotation))
+    inner = (find_section_type(each) for each in get_args(annotation))
     return next((section for section in inner if section is not None), None)
 
 
@@ -73,6 +83,6 @@ def _is_internal(field: FieldInfo) -> bool:
 
 
 def needs_restart(field: FieldInfo | None) -> bool:
-    """Whether a key was declared by `restart`."""
+    """Whether a key was declared by `restart_setting`."""
     extra = field.json_schema_extra if field else None
     return isinstance(extra, dict) and bool(extra.get("restart"))

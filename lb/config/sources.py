@@ -21,10 +21,10 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from lb.config import environment
-from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, excerpt
-from lb.config.redact import blanked, unmasked
-from lb.config.rollout import OWN, Rolled, digest_of
-from lb.config.secrets import without_text
+from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
+from lb.config.redact import mask_values, quotable_value
+from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, shared_digest
+from lb.config.secrets import redact_text
 from lb.config.toml_positions import (
     PATH_PARTS_MAX,
     Path,
@@ -33,18 +33,18 @@ from lb.config.toml_positions import (
     ScanError,
     TooDeepError,
     line_starts,
-    scan,
+    scan_positions,
 )
-from lb.config.value_types import shown, without_password
+from lb.config.value_types import quote_value, redact_password
 from lb.renames import CONFIG_KEYS
-from lb.support.safe_open import excuse, read_named
+from lb.support.safe_open import describe_read_error, read_regular_file
 
 BYTES_MAX = 1024 * 1024  # for all files together
 FILES_MAX = 1000
 NAMED_TABLES = ("listener", "route", "upstream")  # Several files may add entries to these.
-Order = tuple[int, int, int]  # File, line, column.
-Blame = Callable[[str], Problem]
-_BARE_TEXT = re.compile(r"=\s*[\w.:/*~-]")
+SortKey = tuple[int, int, int]  # File, line, column.
+ProblemFactory = Callable[[str], Problem]
+_UNQUOTED_STRING = re.compile(r"=\s*[\w.:/*~-]")
 _TOML_ERROR = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", re.DOTALL)
 # A possible key with too many parts. A match never starts at an escaped quote.
 _LONG_KEY = re.compile(
@@ -61,7 +61,7 @@ class SourceFile:
     text: str
     tree: dict[str, Any] = field(default_factory=dict)
     lines: list[str] = field(default_factory=list)  # computed on first use
-    blank_lines: list[str] = field(default_factory=list)  # likewise, with values masked
+    masked_lines: list[str] = field(default_factory=list)  # likewise, with values masked
     _positions: Positions | None = None  # likewise; scanning is the slowest step
 
     @property
@@ -69,29 +69,36 @@ class SourceFile:
         """The source positions, or none if scanning fails. Needed only to report errors."""
         if self._positions is None:
             try:
-                self._positions = scan(self.text)
+                self._positions = scan_positions(self.text)
             except ScanError:
                 self._positions = Positions()
         return self._positions
 
-    def problem(
-        self, place: Position | None, message: str, hint: str = "", *, quoted: bool = False
+    def make_problem(
+        self, position: Position | None, message: str, hint: str = "", *, quoted: bool = False
     ) -> Problem:
         """
         Make an error at a place of this file, or about the file as a whole.
 
-        The quoted line shows harmless values, and also the value at `place` if `quoted` is true.
+        The quoted line shows harmless values, and also the value at `position` if `quoted` is true.
         """
-        if place is None:
+        if position is None:
             return Problem(self.name, 0, 0, message, hint=hint)
-        line, blank = self.line(place.line), self._masked(place)
-        start, end = place.column - 1, place.column - 1 + place.width
+        line, masked = self.line(position.line), self._redacted_line(position)
+        start, end = position.column - 1, position.column - 1 + position.width
         if quoted and line[start : start + 1] not in ("[", "{"):
-            value = without_password(line[start:end], lambda password: "*" * len(password))
-            blank = blank[:start] + value + blank[end:]
-        source_line, at = excerpt(blank, place.column)
+            value = redact_password(line[start:end], lambda password: "*" * len(password))
+            masked = masked[:start] + value + masked[end:]
+        source_line, at = trim_source_line(masked, position.column)
         return Problem(
-            self.name, place.line, place.column, message, source_line, place.width, hint, at
+            self.name,
+            position.line,
+            position.column,
+            message,
+            source_line,
+            position.width,
+            hint,
+            at,
         )
 
     def line(self, number: int) -> str:
@@ -100,58 +107,60 @@ class SourceFile:
             self.lines = self.text.split("\n")
         return self.lines[number - 1] if number <= len(self.lines) else ""
 
-    def _masked(self, place: Position) -> str:
-        """Return the line of `place`, with every value that may be a secret masked."""
-        line, masked = self.line(place.line), self._blanked(place.line)
+    def _redacted_line(self, position: Position) -> str:
+        """Return the line of `position`, with every value that may be a secret masked."""
+        line, masked = self.line(position.line), self._fully_masked_line(position.line)
         if not self.tree:  # The file could not be parsed, so its keys are not known.
             return masked
         for path, (number, column, width) in self.positions.values.items():
             # Values further away are outside the excerpt anyway.
-            if number == place.line and abs(column - place.column) <= SOURCE_COLUMNS_MAX:
+            if number == position.line and abs(column - position.column) <= SOURCE_COLUMNS_MAX:
                 start, end = column - 1, column - 1 + width
-                if value := unmasked(path, line[start:end]):
+                if value := quotable_value(path, line[start:end]):
                     masked = masked[:start] + value + masked[end:]
         return masked
 
-    def _blanked(self, number: int) -> str:
-        if not self.blank_lines:
-            self.blank_lines = blanked(self.text).split("\n")
-        return self.blank_lines[number - 1] if number <= len(self.blank_lines) else ""
+    def _fully_masked_line(self, number: int) -> str:
+        if not self.masked_lines:
+            self.masked_lines = mask_values(self.text).split("\n")
+        return self.masked_lines[number - 1] if number <= len(self.masked_lines) else ""
 
-    def place_at(self, offset: int) -> Position:
+    def position_at(self, offset: int) -> Position:
         """Convert a character offset to a line and column."""
         starts = line_starts(self.text)
         line = bisect_right(starts, offset)
         return Position(line, offset - starts[line - 1] + 1, 1)
 
 
-class Draft(NamedTuple):
-    """A candidate config file: `file` is read as if it were installed at the path `place`."""
+class CandidateFile(NamedTuple):
+    """
+    A candidate config file: `file` is read as if it were installed at the path `install_path`.
+    """
 
-    place: str
+    install_path: str
     file: str
 
 
 class ConfigFiles:
     """The merged files of one config. `tree` is reliable only if `problems` is empty."""
 
-    def __init__(self, environ: Mapping[str, str], draft: Draft | None = None) -> None:
+    def __init__(self, environ: Mapping[str, str], draft: CandidateFile | None = None) -> None:
         self.tree: dict[str, Any] = {}
         self.names: list[str] = []  # Absolute, in the order of reading.
         self.patterns: list[str] = []  # Absolute glob patterns of `include`.
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.unresolved: set[Path] = set()  # Values with a variable that could not be replaced.
-        self.rolled_out = ""  # the rollout's `rollout.digest_of`
-        self.rolled_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
+        self.rollout_digest = ""  # the rollout's `rollout.shared_digest`
+        self.rollout_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
         self._environ = environ
-        self._draft = draft
+        self._candidate = draft
         self._digest = sha256()
         self._bytes_left = BYTES_MAX
         self._sources: list[SourceFile] = []
         self._ranks: dict[str, int] = {}  # Names in the order of reading.
         self._owners: dict[Path, SourceFile] = {}
-        self._read: dict[str, str] = {}  # real path -> the name that it was read by
+        self._names_by_realpath: dict[str, str] = {}  # real path -> the name that it was read by
 
     @property
     def digest(self) -> str:
@@ -161,36 +170,44 @@ class ConfigFiles:
     def read(self, name: str) -> None:
         """Read a file and what it includes into `tree`."""
         hint = 'create one with "lb init", or specify another file with -c'
-        self._add(name, (), lambda message: Problem(name, 0, 0, message, hint=hint))
-        if self._draft and os.path.realpath(self._draft.place) not in self._read:
+        self._add_file(name, (), lambda message: Problem(name, 0, 0, message, hint=hint))
+        if (
+            self._candidate
+            and os.path.realpath(self._candidate.install_path) not in self._names_by_realpath
+        ):
             message = f'no "include" in {name} matches this file'
-            self.problems.append(Problem(self._draft.place, 0, 0, message))
+            self.problems.append(Problem(self._candidate.install_path, 0, 0, message))
 
-    def replace_shared(self, rolled: Rolled) -> None:
+    def apply_rollout(self, rollout: StoredRollout) -> None:
         """Replace everything except the instance-local sections with a rollout's content."""
         # A section under its old name is kept too, so that it is reported rather than dropped.
-        own = {*OWN, *(old for old, new in CONFIG_KEYS.items() if new in OWN)}
-        self.tree = {key: value for key, value in self.tree.items() if key in own}
-        self._owners = {path: each for path, each in self._owners.items() if path[0] in own}
-        self.add_to_digest(rolled.text.encode())
-        source = SourceFile(rolled.name, rolled.text)
+        local = {
+            *LOCAL_SECTIONS,
+            *(old for old, new in CONFIG_KEYS.items() if new in LOCAL_SECTIONS),
+        }
+        self.tree = {key: value for key, value in self.tree.items() if key in local}
+        self._owners = {path: each for path, each in self._owners.items() if path[0] in local}
+        self.add_to_digest(rollout.text.encode())
+        source = SourceFile(rollout.name, rollout.text)
         self._sources.append(source)
-        self._rank(rolled.name)
-        if not _parse(source, self.problems):
+        self._file_rank(rollout.name)
+        if not _parse_source(source, self.problems):
             return
-        self.rolled_variables = self._replace_variables(source)
+        self.rollout_variables = self._expand_variables(source)
         if "include" in source.tree:
-            place = source.positions.keys.get(("include",))
+            position = source.positions.keys.get(("include",))
             message = "a rollout must be a single file and cannot use include"
-            self.problems.append(source.problem(place, message, "copy the included files into it"))
-        self.rolled_out = digest_of(source.tree)
-        self._join(source)
+            self.problems.append(
+                source.make_problem(position, message, "copy the included files into it")
+            )
+        self.rollout_digest = shared_digest(source.tree)
+        self._merge_source(source)
 
     def add_to_digest(self, content: bytes) -> None:
         """Include additional content, such as a plugin's source, in the digest."""
         self._digest.update(b"%d:" % len(content) + content)
 
-    def problem(
+    def make_problem(
         self,
         path: Path,
         message: str,
@@ -199,88 +216,92 @@ class ConfigFiles:
         at_key: bool = False,
         quoted: bool = False,
     ) -> Problem:
-        """Create an error about a value or its key; see `SourceFile.problem`."""
-        source, place = self._find(path, at_key)
-        return source.problem(place, message, hint, quoted=quoted)
+        """Create an error about a value or its key; see `SourceFile.make_problem`."""
+        source, position = self._find_position(path, at_key)
+        return source.make_problem(position, message, hint, quoted=quoted)
 
-    def without_variables(self, problem: Problem) -> Problem:
+    def redact_variables(self, problem: Problem) -> Problem:
         """Redact environment values from an error, which the rollout's remote author can read."""
         message, hint = problem.message, problem.hint
-        for value in chain.from_iterable(self.rolled_variables.values()):
-            message, hint = without_text(message, value), without_text(hint, value)
+        for value in chain.from_iterable(self.rollout_variables.values()):
+            message, hint = redact_text(message, value), redact_text(hint, value)
         return replace(problem, message=message, hint=hint)
 
-    def order(self, path: Path, *, at_key: bool = False) -> Order:
+    def sort_key(self, path: Path, *, at_key: bool = False) -> SortKey:
         """Return a sort key that puts a value, or its key, in reading order."""
-        source, place = self._find(path, at_key)
-        line, column, _ = place or (0, 0, 0)
-        return self._rank(source.name), line, column
+        source, position = self._find_position(path, at_key)
+        line, column, _ = position or (0, 0, 0)
+        return self._file_rank(source.name), line, column
 
-    def order_of(self, problem: Problem) -> Order:
+    def problem_sort_key(self, problem: Problem) -> SortKey:
         """Return a sort key that puts an error in reading order."""
-        return self._rank(problem.file), problem.line, problem.column
+        return self._file_rank(problem.file), problem.line, problem.column
 
-    def where(self, path: Path) -> str:
+    def format_location(self, path: Path) -> str:
         """Return a key's `file:line`, for reference from an error elsewhere."""
-        source = self._owner(path)
-        place = source.positions.keys.get(path)
-        return f"{source.name}:{place.line}" if place else source.name
+        source = self._source_of(path)
+        position = source.positions.keys.get(path)
+        return f"{source.name}:{position.line}" if position else source.name
 
-    def _find(self, path: Path, at_key: bool) -> tuple[SourceFile, Position | None]:
+    def _find_position(self, path: Path, at_key: bool) -> tuple[SourceFile, Position | None]:
         """Find the position of `path` or its nearest ancestor, as defaults are in no file."""
-        source = self._owner(path)
+        source = self._source_of(path)
         positions = source.positions
-        path = _as_written(path, positions)
+        path = _to_source_path(path, positions)
         first, second = (
             (positions.keys, positions.values) if at_key else (positions.values, positions.keys)
         )
         for length in range(len(path), 0, -1):
-            place = first.get(path[:length]) or second.get(path[:length])
-            if place is not None:
-                return source, place
+            position = first.get(path[:length]) or second.get(path[:length])
+            if position is not None:
+                return source, position
         return source, None
 
-    def _rank(self, name: str) -> int:
+    def _file_rank(self, name: str) -> int:
         return self._ranks.setdefault(name, len(self._ranks))
 
-    def _owner(self, path: Path) -> SourceFile:
+    def _source_of(self, path: Path) -> SourceFile:
         return self._owners.get(path[:2]) or self._owners.get(path[:1]) or self._sources[0]
 
-    def _add(self, name: str, within: tuple[str, ...], blame: Blame) -> None:
-        """Read one file and its includes. `blame` creates the error if it cannot be read."""
+    def _add_file(self, name: str, ancestors: tuple[str, ...], on_error: ProblemFactory) -> None:
+        """Read one file and its includes. `on_error` creates the error if it cannot be read."""
         real = os.path.realpath(name)
-        excuse = ""
-        if real in within:
-            loop = " -> ".join([*(self._read[each] for each in within), name])
-            excuse = f"circular include: {loop}"
-        elif real in self._read:
-            excuse = "is included twice"
-        elif len(self._read) == FILES_MAX:
-            excuse = f"exceeds the limit of {FILES_MAX} config files"
-        if excuse:
-            self.problems.append(blame(excuse))
+        reason = ""
+        if real in ancestors:
+            loop = " -> ".join([*(self._names_by_realpath[each] for each in ancestors), name])
+            reason = f"circular include: {loop}"
+        elif real in self._names_by_realpath:
+            reason = "is included twice"
+        elif len(self._names_by_realpath) == FILES_MAX:
+            reason = f"exceeds the limit of {FILES_MAX} config files"
+        if reason:
+            self.problems.append(on_error(reason))
             return
-        self._read[real] = name
-        source = self._open(name, blame)
+        self._names_by_realpath[real] = name
+        source = self._read_source(name, on_error)
         if source is None:
             return
         self._sources.append(source)
-        self._rank(name)
-        if not _parse(source, self.problems):
+        self._file_rank(name)
+        if not _parse_source(source, self.problems):
             return
-        self._replace_variables(source)
+        self._expand_variables(source)
         include = source.tree.pop("include", None)
-        self._join(source)
-        for path, pattern in self._patterns(source, include):
-            self._include(source, path, pattern, (*within, real))
+        self._merge_source(source)
+        for path, pattern in self._include_patterns(source, include):
+            self._add_includes(source, path, pattern, (*ancestors, real))
 
-    def _open(self, name: str, blame: Blame) -> SourceFile | None:
-        draft = self._draft
-        here = draft is not None and os.path.realpath(name) == os.path.realpath(draft.place)
+    def _read_source(self, name: str, on_error: ProblemFactory) -> SourceFile | None:
+        draft = self._candidate
+        is_candidate = draft is not None and os.path.realpath(name) == os.path.realpath(
+            draft.install_path
+        )
         try:
-            content = read_named(draft.file if draft and here else name, self._bytes_left)
+            content = read_regular_file(
+                draft.file if draft and is_candidate else name, self._bytes_left
+            )
         except OSError as error:
-            self.problems.append(blame(excuse(error)))
+            self.problems.append(on_error(describe_read_error(error)))
             return None
         self.names.append(os.path.abspath(name))
         self.add_to_digest(content)
@@ -294,19 +315,19 @@ class ConfigFiles:
             text = content.decode()
         except UnicodeDecodeError as error:
             before = SourceFile(name, content[: error.start].decode())
-            place = before.place_at(len(before.text))
+            position = before.position_at(len(before.text))
             message = f"invalid UTF-8: byte 0x{content[error.start]:02x}"
             self.problems.append(
-                Problem(name, place.line, place.column, message, hint="save it as UTF-8")
+                Problem(name, position.line, position.column, message, hint="save it as UTF-8")
             )
             return None
         if text.startswith("\ufeff"):
             text = text[1:]  # Some editors write a byte order mark.
         return SourceFile(name, text.replace("\r\n", "\n"))
 
-    def _replace_variables(self, source: SourceFile) -> dict[Path, list[str]]:
+    def _expand_variables(self, source: SourceFile) -> dict[Path, list[str]]:
         """Expand a file's variables, and return the substituted values by key path."""
-        varied: dict[Path, list[str]] = {}
+        substituted: dict[Path, list[str]] = {}
 
         def visit(value: Any, path: Path) -> Any:
             match value:
@@ -315,140 +336,150 @@ class ConfigFiles:
                 case list():
                     return [visit(each, (*path, index)) for index, each in enumerate(value)]
                 case str():
-                    text, unset = environment.replace(value, self._environ)
+                    text, unset = environment.expand_variables(value, self._environ)
                     if "${" in value:
-                        varied[path] = list(environment.values_in(value, self._environ))
+                        substituted[path] = list(environment.variable_values(value, self._environ))
                     if unset:
                         self.unresolved.add(path)
                     for each in unset:
-                        place = _within(source, source.positions.values.get(path), each.written)
-                        self.problems.append(source.problem(place, each.message, each.hint))
+                        position = _narrow_position(
+                            source, source.positions.values.get(path), each.reference
+                        )
+                        self.problems.append(source.make_problem(position, each.message, each.hint))
                     return text
                 case _:
                     return value
 
         source.tree = visit(source.tree, ())
-        return varied
+        return substituted
 
-    def _patterns(self, source: SourceFile, include: object) -> Iterator[tuple[Path, str]]:
-        several = include if isinstance(include, list) else [include]
-        for index, pattern in enumerate(several if include is not None else []):
+    def _include_patterns(self, source: SourceFile, include: object) -> Iterator[tuple[Path, str]]:
+        patterns = include if isinstance(include, list) else [include]
+        for index, pattern in enumerate(patterns if include is not None else []):
             path: Path = ("include", index) if isinstance(include, list) else ("include",)
             if isinstance(pattern, str) and pattern and "\0" not in pattern:
                 yield path, pattern
             else:
-                place = source.positions.values.get(path)
-                message = f"{shown(pattern)} is not a file name or glob pattern"
-                self.problems.append(source.problem(place, message, 'for example "conf.d/*.toml"'))
+                position = source.positions.values.get(path)
+                message = f"{quote_value(pattern)} is not a file name or glob pattern"
+                self.problems.append(
+                    source.make_problem(position, message, 'for example "conf.d/*.toml"')
+                )
 
-    def _include(
-        self, source: SourceFile, path: Path, pattern: str, within: tuple[str, ...]
+    def _add_includes(
+        self, source: SourceFile, path: Path, pattern: str, ancestors: tuple[str, ...]
     ) -> None:
-        folder = os.path.dirname(source.name)
+        directory = os.path.dirname(source.name)
         names = [pattern]
         if glob.has_magic(pattern):
-            self.patterns.append(os.path.abspath(os.path.join(folder, pattern)))
-            names = glob.glob(pattern, root_dir=folder or ".")
-            names = sorted({*names, *self._draft_within(folder, pattern)})
-            above = os.path.join(folder, os.path.dirname(pattern))
-            if not (names or glob.has_magic(above) or os.path.isdir(above or ".")):
+            self.patterns.append(os.path.abspath(os.path.join(directory, pattern)))
+            names = glob.glob(pattern, root_dir=directory or ".")
+            names = sorted({*names, *self._match_candidate(directory, pattern)})
+            parent = os.path.join(directory, os.path.dirname(pattern))
+            if not (names or glob.has_magic(parent) or os.path.isdir(parent or ".")):
                 self.warnings.append(
-                    f'include "{pattern}" matches no files: directory {above} does not exist'
+                    f'include "{pattern}" matches no files: directory {parent} does not exist'
                 )
         for name in names:
-            file = os.path.join(folder, name)
-            self._add(file, within, partial(_blame_include, source, path, file))
+            file = os.path.join(directory, name)
+            self._add_file(file, ancestors, partial(_include_problem, source, path, file))
 
-    def _draft_within(self, folder: str, pattern: str) -> Iterator[str]:
+    def _match_candidate(self, directory: str, pattern: str) -> Iterator[str]:
         """Yield the draft's target path if `pattern` would match it, as glob would spell it."""
-        if self._draft is None:
+        if self._candidate is None:
             return
-        above, last = os.path.split(pattern)
-        home, name = os.path.split(os.path.abspath(self._draft.place))
+        parent, last = os.path.split(pattern)
+        home, name = os.path.split(os.path.abspath(self._candidate.install_path))
         hidden = name.startswith(".") and not last.startswith(".")
         if hidden or not fnmatchcase(name, last):
             return
-        folders = glob.glob(above, root_dir=folder or ".") if glob.has_magic(above) else [above]
-        for each in folders:
-            if os.path.realpath(os.path.join(folder, each)) == os.path.realpath(home):
+        directories = (
+            glob.glob(parent, root_dir=directory or ".") if glob.has_magic(parent) else [parent]
+        )
+        for each in directories:
+            if os.path.realpath(os.path.join(directory, each)) == os.path.realpath(home):
                 yield os.path.join(each, name)
 
-    def _join(self, source: SourceFile) -> None:
+    def _merge_source(self, source: SourceFile) -> None:
         for key, value in source.tree.items():
-            there = self.tree.get(key)
-            if key in NAMED_TABLES and isinstance(value, dict) and isinstance(there, dict | None):
+            existing = self.tree.get(key)
+            if (
+                key in NAMED_TABLES
+                and isinstance(value, dict)
+                and isinstance(existing, dict | None)
+            ):
                 self._owners.setdefault((key,), source)
                 named = self.tree.setdefault(key, {})
                 for name, table in value.items():
-                    self._put(named, name, table, (key, name), source)
+                    self._insert_unique(named, name, table, (key, name), source)
             else:
-                self._put(self.tree, key, value, (key,), source)
+                self._insert_unique(self.tree, key, value, (key,), source)
 
-    def _put(
+    def _insert_unique(
         self, table: dict[str, Any], key: str, value: Any, path: Path, source: SourceFile
     ) -> None:
         if key not in table:
             table[key] = value
             self._owners[path] = source
             return
-        what = ".".join(str(part) for part in path)
-        what = f"[{what}]" if isinstance(value, dict) else f'"{what}"'
-        place = source.positions.keys.get(path)
-        hint = f"first defined in {self.where(path)}"
-        self.problems.append(source.problem(place, f"{what} is defined twice", hint))
+        label = ".".join(str(part) for part in path)
+        label = f"[{label}]" if isinstance(value, dict) else f'"{label}"'
+        position = source.positions.keys.get(path)
+        hint = f"first defined in {self.format_location(path)}"
+        self.problems.append(source.make_problem(position, f"{label} is defined twice", hint))
 
 
-def _blame_include(source: SourceFile, path: Path, file: str, excuse: str) -> Problem:
-    return source.problem(source.positions.values.get(path), f"{file}: {excuse}")
+def _include_problem(source: SourceFile, path: Path, file: str, reason: str) -> Problem:
+    return source.make_problem(source.positions.values.get(path), f"{file}: {reason}")
 
 
-def _as_written(path: Path, positions: Positions) -> Path:
+def _to_source_path(path: Path, positions: Positions) -> Path:
     """Drop index 0 from a path where a single value was written in place of a list."""
     written: Path = ()
     for part in path:
         longer = (*written, part)
-        alone = part == 0 and written in positions.keys
-        if not alone or longer in positions.values or longer in positions.keys:
+        is_single = part == 0 and written in positions.keys
+        if not is_single or longer in positions.values or longer in positions.keys:
             written = longer
     return written
 
 
-def _parse(source: SourceFile, problems: list[Problem]) -> bool:
+def _parse_source(source: SourceFile, problems: list[Problem]) -> bool:
     """Parse `source` into its tree. On failure, append to `problems` and return False."""
     # Check first: tomllib takes quadratic time in the number of parts of a key.
-    problem = _too_deep(source) if _LONG_KEY.search(source.text) else None
+    problem = _depth_problem(source) if _LONG_KEY.search(source.text) else None
     try:
         if problem is None:
             source.tree = tomllib.loads(source.text)
-            problem = _too_deep(source) if _is_deep(source.tree) else None
+            problem = _depth_problem(source) if _is_too_deep(source.tree) else None
     except RecursionError:
-        problem = _too_deep(source)
+        problem = _depth_problem(source)
     except tomllib.TOMLDecodeError as error:
         problem = _toml_problem(source, str(error))
     except ValueError:
         # tomllib does not catch Python's limit on the digits of an integer.
         digits = re.search(r"[0-9_]{4000,}", source.text)
-        place = source.place_at(digits.start() if digits else 0)
-        problem = source.problem(place, "this number is too long")
+        position = source.position_at(digits.start() if digits else 0)
+        problem = source.make_problem(position, "this number is too long")
     if problem is not None:
         problems.append(problem)
     return problem is None
 
 
-def _is_deep(value: Any, left: int = PATH_PARTS_MAX) -> bool:
-    """Whether values are nested more than `left` levels deep."""
+def _is_too_deep(value: Any, depth_left: int = PATH_PARTS_MAX) -> bool:
+    """Whether values are nested more than `depth_left` levels deep."""
     if not isinstance(value, dict | list):
-        return left < 0
+        return depth_left < 0
     inner = value.values() if isinstance(value, dict) else value
-    return left < 0 or any(_is_deep(each, left - 1) for each in inner)
+    return depth_left < 0 or any(_is_too_deep(each, depth_left - 1) for each in inner)
 
 
-def _too_deep(source: SourceFile) -> Problem | None:
+def _depth_problem(source: SourceFile) -> Problem | None:
     """Return an error if a key has too many parts or values are nested too deeply."""
     try:
-        scan(source.text)
+        scan_positions(source.text)
     except TooDeepError as error:
-        return source.problem(source.place_at(error.offset), error.message)
+        return source.make_problem(source.position_at(error.offset), error.message)
     except ScanError:
         pass  # tomllib gives a better message.
     return None
@@ -458,15 +489,15 @@ def _toml_problem(source: SourceFile, text: str) -> Problem:
     found = _TOML_ERROR.fullmatch(text)
     message = found[1] if found else text
     if message.startswith(("Cannot", "Duplicate")):
-        repeat = _repeat(source)
+        repeat = _duplicate_key_problem(source)
         if repeat is not None:
             return repeat
     if found and found[2]:
-        place = Position(int(found[2]), int(found[3]), 1)
+        position = Position(int(found[2]), int(found[3]), 1)
     else:
-        place = source.place_at(len(source.text.rstrip()))
-    hint = _toml_hint(message, source.line(place.line), place.column - 1)
-    return source.problem(place, f"invalid TOML: {message[:1].lower()}{message[1:]}", hint)
+        position = source.position_at(len(source.text.rstrip()))
+    hint = _toml_hint(message, source.line(position.line), position.column - 1)
+    return source.make_problem(position, f"invalid TOML: {message[:1].lower()}{message[1:]}", hint)
 
 
 def _toml_hint(message: str, line: str, at: int) -> str:
@@ -476,26 +507,30 @@ def _toml_hint(message: str, line: str, at: int) -> str:
             return f'write "{word.lower()}"'
     if message.startswith("Expected '='") and line.startswith(":", at):
         return 'use "=" between a key and its value'
-    if message.startswith(("Expected newline", "Invalid value")) and _BARE_TEXT.search(line):
+    if message.startswith(("Expected newline", "Invalid value")) and _UNQUOTED_STRING.search(line):
         return "put strings in quotes"
     return ""
 
 
-def _repeat(source: SourceFile) -> Problem | None:
+def _duplicate_key_problem(source: SourceFile) -> Problem | None:
     """Report a duplicate key with both positions. tomllib only points behind the second."""
-    repeats = source.positions.repeats
+    repeats = source.positions.duplicates
     if not repeats:
         return None
-    path, first, again = repeats[0]
-    what = f'"{path[-1]}"'
-    if source.line(again.line).lstrip().startswith("["):
-        what = f"[{'.'.join(map(str, path))}]"
-    return source.problem(again, f"{what} is defined twice", f"first defined on line {first.line}")
+    path, first, second = repeats[0]
+    label = f'"{path[-1]}"'
+    if source.line(second.line).lstrip().startswith("["):
+        label = f"[{'.'.join(map(str, path))}]"
+    return source.make_problem(
+        second, f"{label} is defined twice", f"first defined on line {first.line}"
+    )
 
 
-def _within(source: SourceFile, place: Position | None, written: str) -> Position | None:
-    """Narrow a string's position to the substring `written`, if that is on the same line."""
-    if place is None:
+def _narrow_position(
+    source: SourceFile, position: Position | None, substring: str
+) -> Position | None:
+    """Narrow a string's position to the substring `substring`, if that is on the same line."""
+    if position is None:
         return None
-    start = source.line(place.line).find(written, place.column - 1)
-    return place if start < 0 else Position(place.line, start + 1, len(written))
+    start = source.line(position.line).find(substring, position.column - 1)
+    return position if start < 0 else Position(position.line, start + 1, len(substring))

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from lb.config.permission_hints import cure
+from lb.config.permission_hints import permission_hint
 from lb.config.section import setting
-from lb.config.value_types import Kind, Served, shown, write, wrong
-from lb.http.static_paths import name_below
-from lb.support.safe_open import OUTPUTS, excuse
+from lb.config.value_types import PublicText, ValueType, quote_value, suggest, value_error
+from lb.http.static_paths import resolve_file_name
+from lb.support.safe_open import OUTPUTS, describe_read_error
 
 if TYPE_CHECKING:
     from lb.config.schema import Config, Route
 
-LOOKED_MAX: Final = 1_000  # directory entries that are checked for readability
+CHECKED_ENTRIES_MAX: Final = 1_000  # directory entries that are checked for readability
 
 FILES: Final = setting(
     None,
@@ -26,7 +26,7 @@ FILES: Final = setting(
     " forwarded there.",
     "/srv/shop/static",
 )
-MISSING: Final = setting(
+FALLBACK: Final = setting(
     None,
     "Page in `files` to serve, uncached, when a requested page does not exist, as single-page"
     " applications need. A page named `404.html` is sent with status 404.",
@@ -38,75 +38,79 @@ CACHE_CONTROL: Final = setting(
 TYPES: Final = setting(
     {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
 )
-LINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
+EXTERNAL_SYMLINKS: Final = setting(
+    False, "Follow symlinks that point outside the `files` directory.", True
+)
 
 
 @dataclass(frozen=True, slots=True)
-class FieldValue(Served):
+class HeaderValue(PublicText):
     """An HTTP header value."""
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept only printable ASCII."""
-        text = Served().read(value)
+        text = PublicText().parse(value)
         if not text.isascii():
-            raise wrong(f"{shown(text)} is not ASCII, which header values must be")
+            raise value_error(f"{quote_value(text)} is not ASCII, which header values must be")
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class Ending(Kind):
+class FileExtension(ValueType):
     """A file extension."""
 
-    words = 'file extension, such as "pdf"'
+    description = 'file extension, such as "pdf"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept an extension with or without its leading dot, and lowercase it."""
-        text = self.text(value).removeprefix(".").lower()
+        text = self.require_str(value).removeprefix(".").lower()
         if not text or "." in text or "/" in text:
-            raise wrong(f"{shown(value)} is not a valid file extension")
+            raise value_error(f"{quote_value(value)} is not a valid file extension")
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class ContentType(FieldValue):
+class ContentType(HeaderValue):
     """A MIME type."""
 
-    words = 'MIME type, such as "application/pdf"'
+    description = 'MIME type, such as "application/pdf"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Accept `type/subtype` with optional parameters."""
-        text = FieldValue.read(self, value)
+        text = HeaderValue.parse(self, value)
         kind, slash, rest = text.partition("/")
         if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
-            raise wrong(f"{shown(text)} is not a MIME type", write("application/octet-stream"))
+            raise value_error(
+                f"{quote_value(text)} is not a MIME type", suggest("application/octet-stream")
+            )
         return text
 
 
-def judge_files(route: Route) -> None:
+def validate_static_files(route: Route) -> None:
     """Reject invalid combinations of a route's static file keys."""
     if route.files is None:
         for key in ("fallback", "cache_control", "types", "external_symlinks"):
             if getattr(route, key):
-                raise wrong(f"{key} has no effect without files", "add files", at=(key,))
+                raise value_error(f"{key} has no effect without files", "add files", at=(key,))
     elif route.respond is not None:
-        raise wrong(
+        raise value_error(
             "a route must not have both files and respond", "remove one of them", at=("respond",)
         )
     elif route.fallback and route.upstream is not None:
         hint = "remove one of them"
-        raise wrong(
+        raise value_error(
             "a route must not have both fallback and upstream, because each handles missing files",
             hint,
             at=("fallback",),
         )
     elif route.fallback:
-        name = name_below(route.fallback.encode(), "") or ""
+        name = resolve_file_name(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
-            said = f"{shown(route.fallback)} is not the path of a file with an extension"
-            raise wrong(said, write("/index.html"), at=("fallback",))
+            message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
+            raise value_error(message, suggest("/index.html"), at=("fallback",))
 
 
-def with_private(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
+def with_private_paths(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
     """
     Return the config with the list of paths that no route may serve.
 
@@ -124,45 +128,51 @@ def with_private(config: Config, named: Iterable[str], *, rolled_out: bool) -> C
         return config
     data_dir = config.node.data_dir
     state = (f"{data_dir}/{part}" for part in ("", "acme/", "raft/"))  # Each may be a symlink.
-    places = {*named, *state, config.kubernetes.token_file}
-    places |= {_real(each) for each in places}
+    paths = {*named, *state, config.kubernetes.token_file}
+    paths |= {_realpath(each) for each in paths}
     # If `current` is served and releases/42/lb.toml is private, so is current/lb.toml.
-    places |= {
+    paths |= {
         os.path.join(directory, each[len(real) + 1 :])
         for directory, real in served.items()
         if directory != real
-        for each in places
+        for each in paths
         if each.startswith(real + "/")
     }
     update = {
-        "private": sorted({*places, *OUTPUTS}),
+        "private": sorted({*paths, *OUTPUTS}),
         "public_files": rolled_out,
         "served_directories": served,
     }
     return config.model_copy(update={"node": config.node.model_copy(update=update)})
 
 
-def _real(path: str) -> str:
+def _realpath(path: str) -> str:
     """Resolve symlinks, and keep a trailing slash."""
     return os.path.realpath(path) + "/" * path.endswith("/")
 
 
-def unreadable(config: Config) -> Iterator[str]:
+def unreadable_file_warnings(config: Config) -> Iterator[str]:
     """Warn about `files` directories that are unreadable or have an unreadable entry."""
     for name, route in config.route.items():
         if route.files is None:
             continue
         try:
             with os.scandir(route.files) as entries:
-                names = [each.path for each in islice(entries, LOOKED_MAX) if each.name[0] != "."]
-            barred = next((each for each in names if not _may_read(each)), None)
-            error: OSError | None = None if barred is None else PermissionError()
-        except OSError as met:
-            barred, error = route.files, met
-        if barred is not None and error is not None:
-            hint = cure(error, barred)
-            yield f"route.{name}.files: {barred}: {excuse(error)}" + (f"; {hint}" if hint else "")
+                names = [
+                    each.path
+                    for each in islice(entries, CHECKED_ENTRIES_MAX)
+                    if each.name[0] != "."
+                ]
+            denied = next((each for each in names if not _can_read(each)), None)
+            error: OSError | None = None if denied is None else PermissionError()
+        except OSError as caught:
+            denied, error = route.files, caught
+        if denied is not None and error is not None:
+            hint = permission_hint(error, denied)
+            yield f"route.{name}.files: {denied}: {describe_read_error(error)}" + (
+                f"; {hint}" if hint else ""
+            )
 
 
-def _may_read(place: str) -> bool:
-    return not os.path.exists(place) or os.access(place, os.R_OK, effective_ids=True)
+def _can_read(path: str) -> bool:
+    return not os.path.exists(path) or os.access(path, os.R_OK, effective_ids=True)

@@ -8,16 +8,16 @@ from typing import Final, Literal, cast
 
 from pydantic import model_validator
 
-from lb.config.addresses import BadAddressError, backend_address
-from lb.config.section import File, Section, require_pair, setting
-from lb.config.value_types import Kind, shown, wrong
+from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.section import File, Section, require_cert_and_key, setting
+from lb.config.value_types import ValueType, quote_value, value_error
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]
 
-PORTS: Final[dict[StoreKind, int]] = {"etcd": 2379, "zookeeper": 2181, "redis": 6379}
+DEFAULT_PORTS: Final[dict[StoreKind, int]] = {"etcd": 2379, "zookeeper": 2181, "redis": 6379}
 SERVERS_MAX: Final = 9
 STORE_KEYS: Final = ("store", "store_password", "store_password_file", "store_tls")
-PREFIX: Final = "accord"  # the key prefix if the URL has no path
+DEFAULT_PREFIX: Final = "accord"  # the key prefix if the URL has no path
 
 _URL = re.compile(
     "(?P<kind>\\w+)://(?:(?P<user>[^@/:]*)(?P<password>:[^@/]*)?@)?(?P<servers>[^/?#]+)/?(?P<path>[\\w./-]*)"
@@ -25,62 +25,69 @@ _URL = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class StorePlace:
+class StoreLocation:
     """A parsed store URL: the kind, the servers as `host:port`, the user and the key prefix."""
 
     kind: StoreKind
     servers: tuple[str, ...]
     user: str = ""
-    path: str = PREFIX
+    path: str = DEFAULT_PREFIX
 
 
 @dataclass(frozen=True, slots=True)
-class StoreUrl(Kind):
+class StoreUrl(ValueType):
     """The URL of an external store."""
 
-    words = 'URL, such as "etcd://10.0.0.9:2379,10.0.0.10:2379"'
+    description = 'URL, such as "etcd://10.0.0.9:2379,10.0.0.10:2379"'
 
-    def read(self, value: object) -> str:
+    def parse(self, value: object) -> str:
         """Validate a URL with one or more servers, and return it unchanged."""
-        text = self.text(value)
-        store_place(text)
+        text = self.require_str(value)
+        parse_store_url(text)
         return text
 
 
-def store_place(text: str) -> StorePlace:
-    """Parse a store URL, or raise the error that `wrong` creates."""
+def parse_store_url(text: str) -> StoreLocation:
+    """Parse a store URL, or raise the error that `value_error` creates."""
     example = 'for example "etcd://10.0.0.9:2379,10.0.0.10:2379"'
     found = _URL.fullmatch(text)
     if found is None:
-        raise wrong(f"{shown(text)} is not a valid store URL", example)
+        raise value_error(f"{quote_value(text)} is not a valid store URL", example)
     if found["password"]:
-        raise wrong(
+        raise value_error(
             "the store URL must not contain a password, because it is displayed to others",
             "use cluster.store_password_file",
         )
-    if found["kind"] not in PORTS:
-        raise wrong(f"unknown store type {shown(found['kind'])}", f"use one of {', '.join(PORTS)}")
+    if found["kind"] not in DEFAULT_PORTS:
+        raise value_error(
+            f"unknown store type {quote_value(found['kind'])}",
+            f"use one of {', '.join(DEFAULT_PORTS)}",
+        )
     kind = cast(StoreKind, found["kind"])
     servers = []
     for server in found["servers"].split(","):
         has_port = re.search(r":\d+$", server) is not None
         try:
-            address = backend_address(server if has_port else f"{server}:{PORTS[kind]}")
+            address = parse_backend_address(
+                server if has_port else f"{server}:{DEFAULT_PORTS[kind]}"
+            )
         except BadAddressError as error:
-            raise wrong(
-                f"{shown(server)} is not a valid server address: {error}", example
+            raise value_error(
+                f"{quote_value(server)} is not a valid server address: {error}", example
             ) from None
         if address.path or address.secure:
-            raise wrong(f"{shown(server)} is not a valid server address", example)
+            raise value_error(f"{quote_value(server)} is not a valid server address", example)
         servers.append(str(address))
     if len(servers) > (1 if kind == "redis" else SERVERS_MAX):
-        raise wrong(
+        raise value_error(
             f"{len(servers)} servers are too many for {kind}",
             "use a single Redis server: failover to a replica can lose writes"
             if kind == "redis"
             else f"the maximum is {SERVERS_MAX}",
         )
-    return StorePlace(kind, tuple(servers), found["user"] or "", found["path"].strip("/") or PREFIX)
+    return StoreLocation(
+        kind, tuple(servers), found["user"] or "", found["path"].strip("/") or DEFAULT_PREFIX
+    )
 
 
 class StoreTls(Section):
@@ -99,6 +106,6 @@ class StoreTls(Section):
     key: File = setting("", "Private key of the client certificate (PEM file).", "a.key")
 
     @model_validator(mode="after")
-    def _fits(self) -> StoreTls:
-        require_pair(self.cert, self.key)
+    def _check_cert_and_key(self) -> StoreTls:
+        require_cert_and_key(self.cert, self.key)
         return self

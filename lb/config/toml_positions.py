@@ -46,13 +46,13 @@ class Positions:
     """
     The positions of keys and values, by path. A table's key is located in its header.
 
-    `repeats` lists duplicate keys as (path, first position, second position), for a text that
+    `duplicates` lists duplicate keys as (path, first position, second position), for a text that
     `tomllib` rejected. `statements` lists the top-level key and offset of each header and pair.
     """
 
     keys: dict[Path, Position] = field(default_factory=dict)
     values: dict[Path, Position] = field(default_factory=dict)
-    repeats: list[tuple[Path, Position, Position]] = field(default_factory=list)
+    duplicates: list[tuple[Path, Position, Position]] = field(default_factory=list)
     statements: list[tuple[str | int, int]] = field(default_factory=list)
 
 
@@ -69,11 +69,11 @@ class TooDeepError(ScanError):
     """The text is nested more deeply than any config needs or `tomllib` parses quickly."""
 
 
-def scan(text: str) -> Positions:
+def scan_positions(text: str) -> Positions:
     """Find all keys and values of a text that `tomllib` accepts (with \\n as its line end)."""
     scanner = _Scanner(text)
-    scanner.document()
-    return scanner.found
+    scanner.scan_document()
+    return scanner.positions
 
 
 def line_starts(text: str) -> list[int]:
@@ -83,136 +83,138 @@ def line_starts(text: str) -> list[int]:
 
 class _Scanner:
     def __init__(self, text: str) -> None:
-        self.found = Positions()
+        self.positions = Positions()
         self._text = text
-        self._at = 0
+        self._offset = 0
         self._line_starts = line_starts(text)
         self._lengths: dict[Path, int] = {}  # of arrays of tables; each [[header]] adds one
         self._headers: set[Path] = set()
 
-    def document(self) -> None:
+    def scan_document(self) -> None:
         table: Path = ()
         while (start := self._skip(_SPACE_AND_COMMENTS)) < len(self._text):
             if self._text.startswith("[", start):
-                path = table = self._header()
+                path = table = self._scan_header()
             else:
-                path = self._pair(table)
-            self.found.statements.append((path[0], start))
+                path = self._scan_key_value(table)
+            self.positions.statements.append((path[0], start))
 
-    def _header(self) -> Path:
+    def _scan_header(self) -> Path:
         """Read `[a.b]` or `[[a.b]]` and return the path of the table that begins there."""
-        is_list = self._text.startswith("[[", self._at)
+        is_list = self._text.startswith("[[", self._offset)
         brackets = 2 if is_list else 1
-        self._at += brackets
-        parts = self._key()
+        self._offset += brackets
+        parts = self._scan_key()
         self._skip(_SPACE)
-        self._at += brackets
+        self._offset += brackets
         path: Path = ()
-        for number, (name, place) in enumerate(parts, start=1):
+        for number, (name, position) in enumerate(parts, start=1):
             path = (*path, name)
             last = number == len(parts)
-            first = self.found.keys.setdefault(path, place)
-            if path in self.found.values:
-                self.found.repeats.append((path, first, place))
+            first = self.positions.keys.setdefault(path, position)
+            if path in self.positions.values:
+                self.positions.duplicates.append((path, first, position))
             if last and is_list:
                 if path in self._headers:
-                    self.found.repeats.append((path, first, place))
+                    self.positions.duplicates.append((path, first, position))
                 self._lengths[path] = self._lengths.get(path, 0) + 1
             elif last:
                 if path in self._headers or path in self._lengths:
-                    self.found.repeats.append((path, first, place))
+                    self.positions.duplicates.append((path, first, position))
                 self._headers.add(path)
-                self.found.keys[path] = place  # Prefer the table's own header to a subtable's.
+                self.positions.keys[path] = (
+                    position  # Prefer the table's own header to a subtable's.
+                )
             if path in self._lengths:
                 path = (*path, self._lengths[path] - 1)
                 if last:
-                    self.found.keys[path] = place
+                    self.positions.keys[path] = position
         return path
 
-    def _pair(self, table: Path) -> Path:
+    def _scan_key_value(self, table: Path) -> Path:
         path = table
-        parts = self._key()
-        for number, (name, place) in enumerate(parts, start=1):
+        parts = self._scan_key()
+        for number, (name, position) in enumerate(parts, start=1):
             path = (*path, name)
-            first = self.found.keys.setdefault(path, place)
+            first = self.positions.keys.setdefault(path, position)
             # The last part must be new. Earlier parts may repeat unless they already have a value.
-            if first != place and (number == len(parts) or path in self.found.values):
-                self.found.repeats.append((path, first, place))
+            if first != position and (number == len(parts) or path in self.positions.values):
+                self.positions.duplicates.append((path, first, position))
         self._skip(_SPACE)
-        self._at += 1  # The equals sign.
+        self._offset += 1  # The equals sign.
         self._skip(_SPACE)
-        self._value(path)
+        self._scan_value(path)
         return path
 
-    def _key(self) -> list[tuple[str, Position]]:
+    def _scan_key(self) -> list[tuple[str, Position]]:
         parts: list[tuple[str, Position]] = []
         while True:
             start = self._skip(_SPACE)
             if len(parts) == PATH_PARTS_MAX:
                 raise TooDeepError(f"a key must not have more than {PATH_PARTS_MAX} parts", start)
-            name = self._take(_STRING)
+            name = self._consume(_STRING)
             if name:
                 name = _unquote(name, start)
             else:
-                name = self._take(_BARE_KEY)
+                name = self._consume(_BARE_KEY)
                 if not name:
                     raise ScanError("expected a key", start)
-            parts.append((name, self._place(start)))
+            parts.append((name, self._position_from(start)))
             self._skip(_SPACE)
-            if not self._text.startswith(".", self._at):
+            if not self._text.startswith(".", self._offset):
                 return parts
-            self._at += 1
+            self._offset += 1
 
-    def _value(self, path: Path) -> None:
-        start = self._at
+    def _scan_value(self, path: Path) -> None:
+        start = self._offset
         if len(path) > PATH_PARTS_MAX:
             raise TooDeepError(f"values are nested more than {PATH_PARTS_MAX} levels deep", start)
         if self._text.startswith("[", start):
-            self._list(path)
+            self._scan_array(path)
         elif self._text.startswith("{", start):
-            self._inline_table(path)
-        elif not self._take(_STRING):
-            scalar = self._take(_SCALAR)
+            self._scan_inline_table(path)
+        elif not self._consume(_STRING):
+            scalar = self._consume(_SCALAR)
             if not scalar:
                 raise ScanError("expected a value", start)
-            self._at = start + len(scalar.rstrip())
-        self.found.values[path] = self._place(start)
+            self._offset = start + len(scalar.rstrip())
+        self.positions.values[path] = self._position_from(start)
 
-    def _list(self, path: Path) -> None:
-        self._at += 1
+    def _scan_array(self, path: Path) -> None:
+        self._offset += 1
         index = 0
         while not self._text.startswith("]", self._skip(_SPACE_AND_COMMENTS)):
-            self._value((*path, index))
+            self._scan_value((*path, index))
             index += 1
             if self._text.startswith(",", self._skip(_SPACE_AND_COMMENTS)):
-                self._at += 1
-        self._at += 1
+                self._offset += 1
+        self._offset += 1
 
-    def _inline_table(self, path: Path) -> None:
-        self._at += 1
+    def _scan_inline_table(self, path: Path) -> None:
+        self._offset += 1
         while not self._text.startswith("}", self._skip(_SPACE_AND_COMMENTS)):
-            self._pair(path)
+            self._scan_key_value(path)
             if self._text.startswith(",", self._skip(_SPACE_AND_COMMENTS)):
-                self._at += 1
-        self._at += 1
+                self._offset += 1
+        self._offset += 1
 
     def _skip(self, pattern: re.Pattern[str]) -> int:
-        self._take(pattern)
-        return self._at
+        self._consume(pattern)
+        return self._offset
 
-    def _take(self, pattern: re.Pattern[str]) -> str:
-        found = pattern.match(self._text, self._at)
+    def _consume(self, pattern: re.Pattern[str]) -> str:
+        found = pattern.match(self._text, self._offset)
         if found is None:
             return ""
-        self._at = found.end()
+        self._offset = found.end()
         return found[0]
 
-    def _place(self, start: int) -> Position:
+    def _position_from(self, start: int) -> Position:
         """Return the span from `start` to the current offset, up to the end of the line."""
         line = bisect_right(self._line_starts, start)
         column = start - self._line_starts[line - 1] + 1
-        end = self._text.find("\n", start, self._at)
-        return Position(line, column, (self._at if end < 0 else end) - start)
+        end = self._text.find("\n", start, self._offset)
+        return Position(line, column, (self._offset if end < 0 else end) - start)
 
 
 def _unquote(name: str, offset: int) -> str:

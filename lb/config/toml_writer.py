@@ -10,61 +10,67 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+")
 _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 
 
-def write(tree: Mapping[str, Any]) -> str:
+def dumps(tree: Mapping[str, Any]) -> str:
     """Render a tree of plain values. `None` is omitted, because TOML has no null."""
-    return "\n".join(_lines(tree)).strip() + "\n"
+    return "\n".join(_document_lines(tree)).strip() + "\n"
 
 
-def value(plain: Any) -> str:
+def format_value(item: Any) -> str:
     """Render one value inline."""
-    match plain:
+    match item:
         case bool():
-            return "true" if plain else "false"
+            return "true" if item else "false"
         case str():
-            return _text(plain)
+            return _format_string(item)
         case Mapping():
-            pairs = [f"{key(k)} = {value(v)}" for k, v in plain.items() if v is not None]
+            pairs = [
+                f"{format_key(k)} = {format_value(v)}" for k, v in item.items() if v is not None
+            ]
             return f"{{ {', '.join(pairs)} }}" if pairs else "{}"
         case list() | tuple():
-            return f"[{', '.join(map(value, plain))}]"
+            return f"[{', '.join(map(format_value, item))}]"
         case _:
-            return str(plain)
+            return str(item)
 
 
-def key(name: str) -> str:
+def format_key(name: str) -> str:
     """Render a key, quoted if necessary."""
-    return name if _BARE.fullmatch(name) else _text(name)
+    return name if _BARE.fullmatch(name) else _format_string(name)
 
 
-def _lines(tree: Mapping[str, Any]) -> Iterator[str]:
-    for name, plain in tree.items():
-        if plain is not None and not isinstance(plain, Mapping):
-            yield f"{key(name)} = {value(plain)}"
-    for name, plain in tree.items():
-        if not isinstance(plain, Mapping):
+def _document_lines(tree: Mapping[str, Any]) -> Iterator[str]:
+    for name, item in tree.items():
+        if item is not None and not isinstance(item, Mapping):
+            yield f"{format_key(name)} = {format_value(item)}"
+    for name, item in tree.items():
+        if not isinstance(item, Mapping):
             continue
-        if plain and all(isinstance(inner, Mapping) for inner in plain.values()):
-            for inner_name, inner in plain.items():
-                yield from ("", f"[{key(name)}.{key(inner_name)}]", *_pairs(inner))
-        elif plain:
-            yield from ("", f"[{key(name)}]", *_pairs(plain))
+        if item and all(isinstance(inner, Mapping) for inner in item.values()):
+            for inner_name, inner in item.items():
+                yield from (
+                    "",
+                    f"[{format_key(name)}.{format_key(inner_name)}]",
+                    *_table_lines(inner),
+                )
+        elif item:
+            yield from ("", f"[{format_key(name)}]", *_table_lines(item))
 
 
-def _pairs(table: Mapping[str, Any]) -> Iterator[str]:
-    for name, plain in table.items():
-        if name == "backends" and isinstance(plain, list) and plain:
+def _table_lines(table: Mapping[str, Any]) -> Iterator[str]:
+    for name, item in table.items():
+        if name == "backends" and isinstance(item, list) and item:
             # One backend per line is easier to read, diff and edit.
             yield "backends = ["
-            yield from (f"  {value(each)}," for each in plain)
+            yield from (f"  {format_value(each)}," for each in item)
             yield "]"
-        elif plain is not None:
-            yield f"{key(name)} = {value(plain)}"
+        elif item is not None:
+            yield f"{format_key(name)} = {format_value(item)}"
 
 
-def _text(plain: str) -> str:
-    plain = plain.replace("${", "$${")  # Escape, so that loading does not expand a variable.
-    return '"' + "".join(_ESCAPES.get(each) or _printable(each) for each in plain) + '"'
+def _format_string(item: str) -> str:
+    item = item.replace("${", "$${")  # Escape, so that loading does not expand a variable.
+    return '"' + "".join(_ESCAPES.get(each) or _escape_unprintable(each) for each in item) + '"'
 
 
-def _printable(letter: str) -> str:
-    return letter if letter.isprintable() else f"\\U{ord(letter):08x}"
+def _escape_unprintable(char: str) -> str:
+    return char if char.isprintable() else f"\\U{ord(char):08x}"

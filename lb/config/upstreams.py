@@ -8,41 +8,41 @@ from pydantic import model_validator
 
 from lb.balance import POLICIES
 from lb.balance.outlier import FAILURES_MAX
-from lb.config.addresses import BadAddressError, backend_address
-from lb.config.http_types import BackendHost, OrPlugin, RequestKey, Statuses, UrlPath
+from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.http_types import BackendHost, ChoiceOrPlugin, RequestKey, Statuses, UrlPath
 from lb.config.section import (
+    Bool,
     Bytes,
     Fraction,
-    Named,
+    NameStr,
+    OneOrMany,
+    PositiveSeconds,
     Seconds,
     Section,
-    Several,
-    SomeSeconds,
     String,
-    Switch,
-    require_pair,
+    require_cert_and_key,
     setting,
 )
 from lb.config.value_types import (
     BackendAddress,
     Choice,
     FileName,
+    Integer,
     Text,
-    Whole,
-    shown,
-    wrong,
+    quote_value,
+    value_error,
 )
-from lb.model import BY_HOST
+from lb.model import SNI_FROM_HOST
 
 WEIGHT_MAX = 1000
-CHECKS = ("http", "tcp", "grpc")
+CHECK_TYPES = ("http", "tcp", "grpc")
 
 
 class Backend(Section):
     """A backend server of an upstream."""
 
     noun = "a backend"
-    later = frozenset({"ttl", "labels"})
+    planned_keys = frozenset({"ttl", "labels"})
 
     address: Annotated[str, BackendAddress()] = setting(
         ...,
@@ -50,17 +50,17 @@ class Backend(Section):
         " discovery, use a srv:// or kubernetes:// address.",
         "10.0.0.5:80",
     )
-    name: Named | None = setting(
+    name: NameStr | None = setting(
         None,
         "Stable name for the backend, which identifies it even if its address changes.",
         "app-1",
     )
-    weight: Annotated[int, Whole(0, WEIGHT_MAX)] = setting(
+    weight: Annotated[int, Integer(0, WEIGHT_MAX)] = setting(
         1,
         "Share of the traffic, relative to the weights of the other backends. A backend with"
         " weight 0 receives no new requests.",
     )
-    backup: Switch = setting(
+    backup: Bool = setting(
         False, "Use this backend only if no primary (non-backup) backend is available."
     )
 
@@ -71,7 +71,7 @@ class Backend(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_text(cls, value: object) -> object:
+    def _expand_address(cls, value: object) -> object:
         return {"address": value} if isinstance(value, str | int | float) else value
 
 
@@ -80,7 +80,7 @@ class Health(Section):
 
     noun = "a health check"
 
-    type: Annotated[str, OrPlugin(CHECKS)] = setting(
+    type: Annotated[str, ChoiceOrPlugin(CHECK_TYPES)] = setting(
         "http",
         'Type of health check: "http" requests `path`, "tcp" only opens a connection, and "grpc"'
         " calls the gRPC health service. Plugins can add other types.",
@@ -88,25 +88,25 @@ class Health(Section):
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
     )
-    interval: SomeSeconds = setting(
+    interval: PositiveSeconds = setting(
         5.0, "Time between health checks, with up to 20% of random jitter."
     )
-    timeout: SomeSeconds = setting(
+    timeout: PositiveSeconds = setting(
         2.0, "Timeout for one health check, including the time to connect."
     )
-    rise: Annotated[int, Whole(1, 100)] = setting(
+    rise: Annotated[int, Integer(1, 100)] = setting(
         2, "Number of consecutive successful checks that mark a backend healthy."
     )
-    fall: Annotated[int, Whole(1, 100)] = setting(
+    fall: Annotated[int, Integer(1, 100)] = setting(
         3, "Number of consecutive failed checks that mark a backend unhealthy."
     )
     expect: Annotated[str, Statuses()] = setting(
         "200-399", "Status codes that count as a successful check."
     )
-    port: Annotated[int, Whole(1, 65535)] | None = setting(
+    port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
-    tls: Switch = setting(
+    tls: Bool = setting(
         True,
         "Use TLS for health checks of https:// backends. If false, they are checked over plain"
         " HTTP.",
@@ -135,7 +135,7 @@ class Health(Section):
     @property
     def type_plugin(self) -> str:
         """The name of a plugin's health check type, or "" for a built-in type."""
-        return "" if self.type in CHECKS else self.type
+        return "" if self.type in CHECK_TYPES else self.type
 
     @property
     def expected(self) -> tuple[tuple[int, int], ...]:
@@ -149,13 +149,15 @@ class Outlier(Section):
 
     noun = "outlier ejection"
 
-    errors: Annotated[int, Whole(0, FAILURES_MAX)] = setting(
+    errors: Annotated[int, Integer(0, FAILURES_MAX)] = setting(
         5,
         "Number of consecutive failed requests, counted per worker, that eject a backend. 0"
         " disables outlier detection.",
     )
-    within: SomeSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
-    eject: SomeSeconds = setting(
+    within: PositiveSeconds = setting(
+        10.0, "Time window in which the consecutive failures must occur."
+    )
+    eject: PositiveSeconds = setting(
         10.0, "Base ejection time, multiplied by the number of consecutive ejections."
     )
     ejected_max: Fraction = setting(
@@ -171,7 +173,7 @@ class Retries(Section):
 
     noun = "an upstream's retries"
 
-    attempts: Annotated[int, Whole(1, 10)] = setting(
+    attempts: Annotated[int, Integer(1, 10)] = setting(
         2, "Maximum number of attempts per request, including the first. 1 disables retries."
     )
     budget: Fraction = setting(
@@ -180,13 +182,13 @@ class Retries(Section):
         " requests. Requests that are in flight when a backend dies can be retried beyond the"
         " budget.",
     )
-    statuses: Several[Annotated[int, Whole(400, 599)]] = setting(
+    statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
         "Response status codes that cause an idempotent request to be retried on another backend."
         " For example, 404 is useful for mirrors that may lag behind.",
         [502, 503, 504],
     )
-    non_idempotent: Switch = setting(
+    non_idempotent: Bool = setting(
         False,
         "Also retry non-idempotent requests, such as POST. Enable this only if the backends can"
         " safely receive a request twice.",
@@ -198,16 +200,16 @@ class UpstreamTimeouts(Section):
 
     noun = "an upstream's timeouts"
 
-    connect: SomeSeconds = setting(
+    connect: PositiveSeconds = setting(
         3.0, "Timeout for connecting to a backend. If it expires, the next backend is tried."
     )
-    response_header: SomeSeconds = setting(
+    response_header: PositiveSeconds = setting(
         60.0,
         "Maximum time between sending a request and receiving all response headers. If it expires,"
         " the client gets a 504 response.",
     )
-    stall: SomeSeconds = setting(60.0, "Maximum time between two reads of a response body.")
-    tunnel: SomeSeconds = setting(
+    stall: PositiveSeconds = setting(60.0, "Maximum time between two reads of a response body.")
+    tunnel: PositiveSeconds = setting(
         3600.0, "Idle timeout for WebSocket connections and server-sent event streams."
     )
 
@@ -217,7 +219,7 @@ class Keepalive(Section):
 
     noun = "an upstream's keepalive"
 
-    idle_max: Annotated[int, Whole(0, 10_000)] = setting(
+    idle_max: Annotated[int, Integer(0, 10_000)] = setting(
         128, "Maximum number of idle connections per backend in each worker."
     )
     idle: Seconds = setting(
@@ -244,9 +246,9 @@ class Drain(Section):
     )
 
     @model_validator(mode="after")
-    def _in_order(self) -> Drain:
+    def _check_order(self) -> Drain:
         if self.force < self.soft:
-            raise wrong(
+            raise value_error(
                 "drain.force must not be shorter than drain.soft",
                 "increase force or decrease soft",
                 at=("force",),
@@ -259,15 +261,15 @@ class UpstreamLimits(Section):
 
     noun = "an upstream's limits"
 
-    requests_per_backend: Annotated[int, Whole(0, 1_000_000)] = setting(
+    requests_per_backend: Annotated[int, Integer(0, 1_000_000)] = setting(
         0,
         "Maximum number of concurrent requests from this instance to each backend. 0 means no"
         " limit.",
     )
-    queue: Annotated[int, Whole(0, 100_000)] = setting(
+    queue: Annotated[int, Integer(0, 100_000)] = setting(
         100, "Maximum number of requests that can wait while all backends are at their limit."
     )
-    queue_timeout: SomeSeconds = setting(
+    queue_timeout: PositiveSeconds = setting(
         1.0, "Maximum time that a request waits in the queue before it gets a 503 response."
     )
 
@@ -297,9 +299,9 @@ class Buffer(Section):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Buffer:
+    def _check_disk(self) -> Buffer:
         if self.disk and not (self.request or self.response):
-            raise wrong(
+            raise value_error(
                 "buffer.disk has no effect unless buffer.request or buffer.response enables "
                 "buffering",
                 'add response = "256KiB"',
@@ -313,7 +315,7 @@ class UpstreamTls(Section):
 
     noun = "an upstream's tls"
 
-    verify: Switch = setting(True, "Verify the backend's certificate and host name.")
+    verify: Bool = setting(True, "Verify the backend's certificate and host name.")
     ca: Annotated[str, FileName(empty=True)] = setting(
         "",
         "CA certificates (PEM file) for verifying backends. Defaults to the system's CAs.",
@@ -334,18 +336,22 @@ class UpstreamTls(Section):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> UpstreamTls:
-        require_pair(self.cert, self.key)
+    def _check_consistency(self) -> UpstreamTls:
+        require_cert_and_key(self.cert, self.key)
         if self.server_name:
             try:
-                host = backend_address(f"{self.server_name}:443").host
+                host = parse_backend_address(f"{self.server_name}:443").host
             except BadAddressError as error:
-                raise wrong(
-                    f"{shown(self.server_name)} is not a host", error.hint, at=("server_name",)
+                raise value_error(
+                    f"{quote_value(self.server_name)} is not a host",
+                    error.hint,
+                    at=("server_name",),
                 ) from None
             assert host, "internal error: a validated address has no host"
         if self.ca and not self.verify:
-            raise wrong("ca has no effect when verify is false", "remove one of them", at=("ca",))
+            raise value_error(
+                "ca has no effect when verify is false", "remove one of them", at=("ca",)
+            )
         return self
 
 
@@ -354,18 +360,18 @@ class Upstream(Section):
 
     noun = "an upstream"
 
-    balance: Annotated[str, OrPlugin(tuple(POLICIES), also=(("weighted", "round_robin"),))] = (
-        setting(
-            "round_robin",
-            "Load balancing algorithm. All algorithms take backend weights into account.",
-        )
+    balance: Annotated[
+        str, ChoiceOrPlugin(tuple(POLICIES), also=(("weighted", "round_robin"),))
+    ] = setting(
+        "round_robin",
+        "Load balancing algorithm. All algorithms take backend weights into account.",
     )
     hash_key: Annotated[str, RequestKey(("client_ip", "path"))] = setting(
         "client_ip",
         'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
         ' "cookie:NAME" or "path".',
     )
-    backends: Several[Backend] | None = setting(
+    backends: OneOrMany[Backend] | None = setting(
         None,
         "Backend servers, as addresses or tables. If omitted, the config file does not manage this"
         " upstream's backends; add them with the CLI or the admin API. An empty list means no"
@@ -427,24 +433,24 @@ class Upstream(Section):
         "Send a PROXY protocol header with the client's address on each backend connection."
         " Backend connections are then not shared between clients.",
     )
-    via: Switch = setting(
+    via: Bool = setting(
         True,
         "Add a Via header to forwarded requests. By default, nginx and IIS do not compress"
         " responses to requests that have this header.",
     )
-    underscores_in_headers: Switch = setting(
+    underscores_in_headers: Bool = setting(
         False,
         "Forward request headers with an underscore in their name, such as api_key. Headers that a"
         " WSGI or CGI application would confuse with another header are still dropped.",
     )
 
     @model_validator(mode="after")
-    def _backends_differ(self) -> Upstream:
+    def _check_unique_backends(self) -> Upstream:
         seen: dict[str, int] = {}
         for index, backend in enumerate(self.backends or ()):
             if backend.key in seen:
-                raise wrong(
-                    f"{shown(backend.key)} is listed twice",
+                raise value_error(
+                    f"{quote_value(backend.key)} is listed twice",
                     "give them different names, or list the backend once with a higher weight",
                     at=("backends", str(index)),
                 )
@@ -452,16 +458,16 @@ class Upstream(Section):
         return self
 
     @model_validator(mode="after")
-    def _connections_are_shared(self) -> Upstream:
+    def _check_http2_conflicts(self) -> Upstream:
         if self.protocol == "h2" and self.proxy_protocol != "off":
-            raise wrong(
+            raise value_error(
                 'proxy_protocol cannot be used with protocol = "h2", because clients share HTTP/2'
                 " connections",
                 "remove one of them",
                 at=("proxy_protocol",),
             )
-        if self.protocol == "h2" and self.tls.server_name == BY_HOST:
-            raise wrong(
+        if self.protocol == "h2" and self.tls.server_name == SNI_FROM_HOST:
+            raise value_error(
                 'server_name = "host" cannot be used with protocol = "h2", because requests for'
                 " different hosts share a connection",
                 "set a fixed server name, or remove protocol",

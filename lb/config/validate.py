@@ -17,16 +17,16 @@ from typing import Any, get_args, get_origin
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from lb.config.cross_checks import NOT_SERVED, Finding, check, dangling
+from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding, cross_check, find_undefined_names
 from lb.config.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
-from lb.config.migration_hints import KEYS, TABLES
+from lb.config.migration_hints import KEY_HINTS, TABLE_EXAMPLES
 from lb.config.schema import Config, Section
 from lb.config.secrets import Secret
-from lb.config.section import keys_of, section_in
-from lb.config.sources import ConfigFiles, Order
+from lb.config.section import config_keys, find_section_type
+from lb.config.sources import ConfigFiles, SortKey
 from lb.config.toml_positions import Path
-from lb.config.value_types import FileName, Kind, nearest, shown
-from lb.renames import new_config_key, renamed
+from lb.config.value_types import FileName, ValueType, did_you_mean, quote_value
+from lb.renames import new_config_key, rename_message
 
 FINDINGS_MAX = 1000  # Further errors are only counted.
 SALVAGE_ROUNDS_MAX = 4
@@ -34,46 +34,48 @@ SALVAGE_ROUNDS_MAX = 4
 SERVED_PLUGIN_FILES = ("page",)
 
 
-def judge(files: ConfigFiles, folder: str) -> Config:
+def validate_config(files: ConfigFiles, directory: str) -> Config:
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
-    Relative file names in the config are resolved against the directory `folder`.
+    Relative file names in the config are resolved against the directory `directory`.
     """
-    findings = list(dangling(files.tree))
+    findings = list(find_undefined_names(files.tree))
     config: Config | None = None
     rest: Config | None = None
-    unread = 0
+    omitted = 0
     try:
-        rest = config = Config.model_validate(files.tree, context={"folder": folder})
+        rest = config = Config.model_validate(files.tree, context={"folder": directory})
     except ValidationError as error:
         details = error.errors(include_url=False, include_input=False)
-        findings += _findings(files.tree, details[:FINDINGS_MAX])
-        unread = max(0, len(details) - FINDINGS_MAX)
-        if not unread:
-            rest = _salvage(files.tree)
-    sound = config is not None and not files.problems and not findings
+        findings += _convert_errors(files.tree, details[:FINDINGS_MAX])
+        omitted = max(0, len(details) - FINDINGS_MAX)
+        if not omitted:
+            rest = _build_partial_config(files.tree)
+    error_free = config is not None and not files.problems and not findings
     if rest is not None:
-        findings += check(rest, files.tree, sound=sound)
+        findings += cross_check(rest, files.tree, error_free=error_free)
     if findings or files.problems:
-        raise errors_of(files, findings, unread)
+        raise build_config_errors(files, findings, omitted)
     assert config is not None, "internal error: the config failed to load without an error"
     return config
 
 
-def errors_of(files: ConfigFiles, findings: list[Finding], unread: int = 0) -> ConfigErrors:
-    """Sort and deduplicate errors, and locate the first ones. `unread` adds to the total."""
-    found: dict[tuple[Order, str], Problem | Finding] = {
-        (files.order_of(problem), problem.message): problem for problem in files.problems
+def build_config_errors(
+    files: ConfigFiles, findings: list[Finding], omitted: int = 0
+) -> ConfigErrors:
+    """Sort and deduplicate errors, and locate the first ones. `omitted` adds to the total."""
+    found: dict[tuple[SortKey, str], Problem | Finding] = {
+        (files.problem_sort_key(problem), problem.message): problem for problem in files.problems
     }
     for each in findings:
         if each.path not in files.unresolved:  # Otherwise an unset variable is the cause.
-            found.setdefault((files.order(each.path, at_key=each.at_key), each.message), each)
+            found.setdefault((files.sort_key(each.path, at_key=each.at_key), each.message), each)
     first = sorted(found.items(), key=lambda item: item[0])[:PROBLEMS_MAX]
     problems = [
         each
         if isinstance(each, Problem)
-        else files.problem(
+        else files.make_problem(
             each.path,
             each.message,
             each.hint,
@@ -82,7 +84,7 @@ def errors_of(files: ConfigFiles, findings: list[Finding], unread: int = 0) -> C
         )
         for _, each in first
     ]
-    return ConfigErrors(map(files.without_variables, problems), len(found) + unread)
+    return ConfigErrors(map(files.redact_variables, problems), len(found) + omitted)
 
 
 def section_at(path: Sequence[str | int]) -> type[Section]:
@@ -90,7 +92,7 @@ def section_at(path: Sequence[str | int]) -> type[Section]:
     section: type[Section] = Config
     steps = iter(path)
     for part in steps:
-        _, inner, named = _found(section, str(part))
+        _, inner, named = _lookup_field(section, str(part))
         section = inner or section
         if named:
             next(steps, None)  # Skip the NAME in `listener.NAME`, which is not a schema key.
@@ -99,35 +101,39 @@ def section_at(path: Sequence[str | int]) -> type[Section]:
 
 def is_secret(path: Path) -> bool:
     """Whether a key path is at or below a secret setting."""
-    return _is(path, lambda kind: isinstance(kind, Secret))
+    return _has_annotation(path, lambda kind: isinstance(kind, Secret))
 
 
-def secrets_in(tree: Any, path: Path = ()) -> Iterator[str]:
+def find_secrets(tree: Any, path: Path = ()) -> Iterator[str]:
     """Yield the values in `tree` that the schema marks as secrets."""
     inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
     for key, value in inner:
         if isinstance(value, dict | list):
-            yield from secrets_in(value, (*path, key))
+            yield from find_secrets(value, (*path, key))
         elif isinstance(value, str) and value and is_secret((*path, key)):
             yield value
 
 
-def files_in(tree: Any, folder: str, path: Path = ()) -> Iterator[str]:
+def find_referenced_files(tree: Any, directory: str, path: Path = ()) -> Iterator[str]:
     """Yield the files that a config names, except those that are served to clients."""
     inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
     for key, value in inner:
-        place = (*path, key)
-        if place[2:3] in (("files",), ("error_pages",)):
+        key_path = (*path, key)
+        if key_path[2:3] in (("files",), ("error_pages",)):
             continue
         if isinstance(value, dict | list):
-            yield from files_in(value, folder, place)
-        elif isinstance(value, str) and value and (is_file_name(place) or is_plugin_file(place)):
-            yield os.path.join(folder, value)
+            yield from find_referenced_files(value, directory, key_path)
+        elif (
+            isinstance(value, str)
+            and value
+            and (is_file_name(key_path) or is_plugin_file(key_path))
+        ):
+            yield os.path.join(directory, value)
 
 
 def is_file_name(path: Path) -> bool:
     """Whether the schema declares the value at `path` to be the name of a file or directory."""
-    return _is(path, lambda kind: isinstance(kind, FileName))
+    return _has_annotation(path, lambda kind: isinstance(kind, FileName))
 
 
 def is_plugin_file(path: Path, *, served: bool = False) -> bool:
@@ -143,12 +149,14 @@ def is_plugin_file(path: Path, *, served: bool = False) -> bool:
     return key == "file" or key.endswith("_file") or (served and key in SERVED_PLUGIN_FILES)
 
 
-def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:
-    """Find variables through which a rollout would leak values. `own` are local secrets."""
-    for path, values in files.rolled_variables.items():
-        if _is(path, lambda kind: isinstance(kind, Kind) and kind.served):
-            yield Finding(path, *NOT_SERVED)
-        elif not own.isdisjoint(values):
+def find_variable_leaks(files: ConfigFiles, local_secrets: Set[str]) -> Iterator[Finding]:
+    """
+    Find variables through which a rollout would leak values. `local_secrets` are local secrets.
+    """
+    for path, values in files.rollout_variables.items():
+        if _has_annotation(path, lambda kind: isinstance(kind, ValueType) and kind.sent_to_clients):
+            yield Finding(path, *SERVED_VARIABLE_ERROR)
+        elif not local_secrets.isdisjoint(values):
             yield Finding(
                 path,
                 "this environment variable contains one of the instance's own secrets, which a"
@@ -157,12 +165,12 @@ def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:
             )
 
 
-def _is(path: Path, what: Callable[[object], bool]) -> bool:
+def _has_annotation(path: Path, predicate: Callable[[object], bool]) -> bool:
     section: type[Section] = Config
     steps = iter(path)
     for part in steps:
-        marks, inner, named = _found(section, str(part))
-        if any(map(what, marks)):
+        metadata, inner, named = _lookup_field(section, str(part))
+        if any(map(predicate, metadata)):
             return True
         section = inner or section
         if named:
@@ -171,33 +179,37 @@ def _is(path: Path, what: Callable[[object], bool]) -> bool:
 
 
 @cache
-def _found(section: type[Section], key: str) -> tuple[list[object], type[Section] | None, bool]:
+def _lookup_field(
+    section: type[Section], key: str
+) -> tuple[list[object], type[Section] | None, bool]:
     """Return a key's type annotations, its nested section, and whether that is keyed by name."""
     field = section.model_fields.get(key)
     if field is None:
         return [], None, False
-    inner = section_in(field.annotation)
-    marks = list(_marks((*field.metadata, field.annotation)))
-    return marks, inner, inner is not None and get_origin(field.annotation) is dict
+    inner = find_section_type(field.annotation)
+    metadata = list(_flatten_annotations((*field.metadata, field.annotation)))
+    return metadata, inner, inner is not None and get_origin(field.annotation) is dict
 
 
-def _marks(sorts: Iterable[Any]) -> Iterator[object]:
+def _flatten_annotations(types: Iterable[Any]) -> Iterator[object]:
     """Yield types with their metadata and arguments, without descending into sections."""
-    for each in sorts:
+    for each in types:
         yield each
         yield from getattr(each, "__metadata__", ())
-        yield from _marks(get_args(each))
+        yield from _flatten_annotations(get_args(each))
 
 
-def _findings(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
+def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
     """Convert pydantic errors. A default that conflicts with an upstream is reported there."""
-    found = [(each["loc"], _finding(tree, each)) for each in errors]
-    alone = {finding.message for location, finding in found if location[0] == "upstream_defaults"}
+    found = [(each["loc"], _convert_error(tree, each)) for each in errors]
+    default_errors = {
+        finding.message for location, finding in found if location[0] == "upstream_defaults"
+    }
     for location, finding in found:
-        if finding.path[:1] != ("upstream_defaults",) or finding.message in alone:
+        if finding.path[:1] != ("upstream_defaults",) or finding.message in default_errors:
             yield finding
         else:
-            own, shared = _resolve(tree, location)[0], ".".join(map(str, finding.path))
+            own, shared = _resolve_location(tree, location)[0], ".".join(map(str, finding.path))
             yield replace(
                 finding,
                 path=own,
@@ -206,63 +218,65 @@ def _findings(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[
             )
 
 
-def _finding(tree: dict[str, Any], error: ErrorDetails) -> Finding:
+def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> Finding:
     location, kind, context = error["loc"], error["type"], error.get("ctx", {})
     at = tuple(int(part) if part.isdigit() else part for part in context.get("at", ()))
-    path, value = _written(tree, (*location, *at))
+    path, value = _resolve_source_location(tree, (*location, *at))
     section = section_at(path[:-1] if kind == "extra_forbidden" else path)
     match kind:
         case "accord":
             on_key = location[-1] == "[key]"
             return Finding(path, context["message"], context["hint"], at_key=on_key)
         case "extra_forbidden":
-            return _unknown_key(path, section, value)
+            return _unknown_key_finding(path, section, value)
         case "missing":
             needed = location[-1]
             example = section.model_fields[str(needed)].examples or [""]
-            hint = f"add {needed} = {shown(example[0])}"
+            hint = f"add {needed} = {quote_value(example[0])}"
             return Finding(path, f"{section.noun} requires {needed}", hint, at_key=True)
         case "too_short":
             return Finding(path, f"{section.noun} requires at least one {location[-1]}", "add one")
         case "model_type" | "dict_type" | "model_attributes_type":
-            return Finding(path, f"{shown(value)} is not a table", _table_hint(path, section))
+            return Finding(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
         case _:
             return Finding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
 
-def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
+def _unknown_key_finding(path: Path, section: type[Section], value: object) -> Finding:
     key = str(path[-1])
     if new := new_config_key(path):
-        return Finding(path, renamed(key, new), f"write {new}", at_key=True)
-    if key in section.later:
+        return Finding(path, rename_message(key, new), f"write {new}", at_key=True)
+    if key in section.planned_keys:
         return Finding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
-    hint = KEYS.get(section.noun, {}).get(key) or nearest(key, [*keys_of(section), *section.later])
+    hint = KEY_HINTS.get(section.noun, {}).get(key) or did_you_mean(
+        key, [*config_keys(section), *section.planned_keys]
+    )
     if not hint:
         # The key may belong in a nested table, such as header_size in limits.
         for name, field in section.model_fields.items():
-            inner = section_in(field.annotation)
+            inner = find_section_type(field.annotation)
             if inner and key in inner.model_fields and get_origin(field.annotation) is not dict:
                 hint = f'did you mean "{name}.{key}"?'
-    if not hint and len(path) == 3 and _goes_on(value, section):
+    if not hint and len(path) == 3 and _looks_like_dotted_name(value, section):
         hint = f'put a name that contains a dot in quotes: [{path[0]}."{path[1]}.{key}"]'
     return Finding(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
 
 
-def _goes_on(value: object, section: type[Section]) -> bool:
+def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
     """Whether an unknown key looks like the rest of a dotted name: [route.www.example]."""
     if not isinstance(value, dict):
         return False
-    keys = keys_of(section)
+    keys = config_keys(section)
     return not value or any(key in keys or isinstance(value[key], dict) for key in value)
 
 
 def _table_hint(path: Path, section: type[Section]) -> str:
     if len(path) == 1 and path[0] in {"listener", "route", "upstream"}:
         return f"write [{path[0]}.NAME]"
-    return f"write {path[-1]} = {TABLES.get(section.noun, '{ ... }')}"
+    return f"write {path[-1]} = {TABLE_EXAMPLES.get(section.noun, '{ ... }')}"
 
 
-def _resolve(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
+def _resolve_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
     """
     Follow a pydantic error location through the tree, and return the path and value reached.
 
@@ -282,17 +296,19 @@ def _resolve(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
     return path, tree
 
 
-def _written(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
+def _resolve_source_location(
+    tree: dict[str, Any], location: Sequence[str | int]
+) -> tuple[Path, Any]:
     """Resolve a location to where it was written, which may be `upstream_defaults`."""
-    own = _resolve(tree, location)
+    own = _resolve_location(tree, location)
     if location[:1] == ("upstream",) and "upstream_defaults" in tree:
-        shared = _resolve(tree, ("upstream_defaults", *location[2:]))
+        shared = _resolve_location(tree, ("upstream_defaults", *location[2:]))
         if len(shared[0]) >= len(own[0]) > 1:  # That path has no name, so equal length is deeper.
             return shared
     return own
 
 
-def _salvage(tree: dict[str, Any]) -> Config | None:
+def _build_partial_config(tree: dict[str, Any]) -> Config | None:
     """Build a `Config` from the valid values only, or return None."""
     rest = copy.deepcopy(tree)
     for _ in range(SALVAGE_ROUNDS_MAX):
@@ -301,16 +317,16 @@ def _salvage(tree: dict[str, Any]) -> Config | None:
         except ValidationError as error:
             for each in error.errors(include_url=False):
                 at = each.get("ctx", {}).get("at", ())
-                _remove(rest, _written(rest, (*each["loc"], *at))[0])
+                _remove_value(rest, _resolve_source_location(rest, (*each["loc"], *at))[0])
     return None
 
 
-def _remove(tree: dict[str, Any], path: Path) -> None:
+def _remove_value(tree: dict[str, Any], path: Path) -> None:
     """Remove a value. A list is removed whole, so that no indexes shift."""
-    holder: Any = tree
+    parent: Any = tree
     for index, part in enumerate(path):
-        inner = holder.get(part) if isinstance(holder, dict) else None
+        inner = parent.get(part) if isinstance(parent, dict) else None
         if index == len(path) - 1 or not isinstance(inner, dict):
-            holder.pop(part, None)
+            parent.pop(part, None)
             return
-        holder = inner
+        parent = inner

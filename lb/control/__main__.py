@@ -14,24 +14,24 @@ from lb.control import parser_process
 from lb.ipc import child
 from lb.telemetry import daemon_log
 
-SWITCH_SECONDS = 0.0005  # Python's default is 0.005.
+SWITCH_INTERVAL_S = 0.0005  # Python's default is 0.005.
 
 
 def main() -> int:
     """Run the controller."""
-    words = child.parse_words(fd=int, config=str)
-    parser = parser_process.forked()
-    parser_process.ask(parser.stdin, words.config, at_start=True)
+    args = child.parse_args(fd=int, config=str)
+    parser = parser_process.fork_parser()
+    parser_process.send_parse_request(parser.stdin, args.config, at_start=True)
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
     # Imported after the fork, so that the parser starts sooner and stays small.
-    from lb.control.lifecycle import work  # noqa: PLC0415
+    from lb.control.lifecycle import run_controllers  # noqa: PLC0415
 
     # While another thread holds the GIL, each event loop iteration waits this long for it.
-    sys.setswitchinterval(SWITCH_SECONDS)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()  # A collection would write to memory pages shared with the forked parser.
     gc.enable()
     daemon_log.start("controller")
-    return child.main(lambda: work(words.config, words.fd, parser))
+    return child.main(lambda: run_controllers(args.config, args.fd, parser))
 
 
 if __name__ == "__main__":

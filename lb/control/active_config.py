@@ -17,10 +17,10 @@ from functools import cached_property
 import orjson
 
 from lb.admin.member_views import config_hash
-from lb.config.load import Loaded
-from lb.control.parser_process import config_to_plain, loaded_from_plain, loaded_to_plain
-from lb.ipc import channel as link
-from lb.ipc.config_snapshot import Edition, FormatError, unpack
+from lb.config.load import LoadedConfig
+from lb.control.parser_process import config_to_dict, loaded_from_dict, loaded_to_dict
+from lb.ipc import channel
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError, unpack
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ PART = "control/config"
 
 
 @dataclass(frozen=True)
-class ConfigInForce:
+class ActiveConfig:
     """
     The active config and its metadata.
 
@@ -40,7 +40,7 @@ class ConfigInForce:
             automatically.
     """
 
-    loaded: Loaded
+    loaded: LoadedConfig
     generation: int
     path: str
     since: float
@@ -52,9 +52,9 @@ class ConfigInForce:
         rollout = self.loaded.rollout
         return self.path if rollout is None else f"rollout {rollout.id} ({rollout.name})"
 
-    def followed_by(self, loaded: Loaded, since: float, undone: str) -> ConfigInForce:
+    def next_generation(self, loaded: LoadedConfig, since: float, undone: str) -> ActiveConfig:
         """Return the next generation, reusing the serialised config if it is the same object."""
-        after = ConfigInForce(loaded, self.generation + 1, self.path, since, undone)
+        after = ActiveConfig(loaded, self.generation + 1, self.path, since, undone)
         if loaded.config is self.loaded.config:
             vars(after).update(plain_config=self.plain_config, hash=self.hash)
         return after
@@ -62,30 +62,30 @@ class ConfigInForce:
     @cached_property
     def plain_config(self) -> orjson.Fragment:
         """The config serialised as JSON."""
-        return orjson.Fragment(orjson.dumps(config_to_plain(self.loaded.config)))
+        return orjson.Fragment(orjson.dumps(config_to_dict(self.loaded.config)))
 
     @cached_property
     def part(self) -> bytes:
         """This object as a config snapshot part. Cached, since many config snapshots include it."""
-        plain = {
-            "loaded": loaded_to_plain(self.loaded, self.plain_config),
+        data = {
+            "loaded": loaded_to_dict(self.loaded, self.plain_config),
             "generation": self.generation,
             "source": self.path,
             "since": self.since,
             "undone": self.undone,
         }
-        return orjson.dumps(plain)
+        return orjson.dumps(data)
 
     @cached_property
     def hash(self) -> str:
         """The hash by which cluster members compare their configs."""
         return config_hash(self.loaded.config, os.path.dirname(os.path.abspath(self.path)))
 
-    def write_out(self) -> None:
+    def precompute(self) -> None:
         """Precompute `part` and `hash`, which is slow with thousands of upstreams."""
         _ = self.part, self.hash
 
-    def with_workers(self, count: int) -> ConfigInForce:
+    def with_workers(self, count: int) -> ActiveConfig:
         """Return this config with the actual worker count, which an upgrade may change."""
         node = self.loaded.config.node
         if count in (0, node.worker_count()):
@@ -96,31 +96,31 @@ class ConfigInForce:
         return replace(self, loaded=replace(self.loaded, config=config))
 
     @classmethod
-    def from_part(cls, body: bytes) -> ConfigInForce:
+    def from_part(cls, body: bytes) -> ActiveConfig:
         """Deserialise the result of `part`."""
-        plain = orjson.loads(body)
+        data = orjson.loads(body)
         return cls(
-            loaded=loaded_from_plain(plain["loaded"]),
-            generation=plain["generation"],
-            path=plain["source"],
-            since=plain["since"],
-            undone=plain["undone"],
+            loaded=loaded_from_dict(data["loaded"]),
+            generation=data["generation"],
+            path=data["source"],
+            since=data["since"],
+            undone=data["undone"],
         )
 
 
-def kept_edition(fds: list[int]) -> Edition | None:
+def read_saved_snapshot(fds: list[int]) -> ConfigSnapshot | None:
     """Read the config snapshot held by the supervisor, or return None. Closes `fds`."""
     if not fds:
         return None
     try:
-        return unpack(link.unseal(fds[0]))
-    except FormatError as error:
+        return unpack(channel.read_memfd(fds[0]))
+    except SnapshotFormatError as error:
         log.warning("cannot read the running config; loading the config file instead: %s", error)
         return None
     finally:
-        link.close_all(fds)
+        channel.close_fds(fds)
 
 
-def via_of(group: str, name: str) -> str:
+def via_pseudonym(cluster_id: str, name: str) -> str:
     """Return this instance's pseudonym for the Via header, which hides its hostname."""
-    return f"lb-{hashlib.sha256((group + name).encode()).hexdigest()[:8]}"
+    return f"lb-{hashlib.sha256((cluster_id + name).encode()).hexdigest()[:8]}"

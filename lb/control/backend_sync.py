@@ -20,48 +20,54 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
-from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, Store, UnknownOutcome
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, RegistryStore, UnknownOutcome
 from lb.config.schema import Config
-from lb.errors import StartError, reason_of
+from lb.errors import StartError, error_reason
 from lb.model import State
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Membership,
+    DeclaredBackends,
+    FileBackend,
     Outcome,
     Registry,
     RemoveUpstream,
     Reply,
-    Said,
     SyncFile,
     apply,
-    from_plain,
-    said_by_key,
-    to_plain,
+    backends_by_key,
+    from_dict,
+    to_dict,
 )
 from lb.renames import public_name
-from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+from lb.storage.atomic_file import (
+    CorruptFileError,
+    Disk,
+    NotDurableError,
+    decode_checksummed,
+    encode_checksummed,
+)
 from lb.support.fast_dataclass import dataclass
 
 MEMORY_FILE = "file-memory.json"
 MEMORY_FORMAT = 1
-PROPOSED_AT_ONCE = 256  # Upstreams proposed concurrently, so that they share disk syncs.
-LEFT_NAMED_MAX = 5  # Maximum number of backends listed in one warning.
+PROPOSAL_BATCH = 256  # Upstreams proposed concurrently, so that they share disk syncs.
+LISTED_MAX = 5  # Maximum number of backends listed in one warning.
 UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
 
-SaidList = tuple[Said, ...]
+FileBackends = tuple[FileBackend, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class AppliedRecord:
     """One upstream's last-applied backends (`said`) and last attempted proposal (`tried`)."""
 
-    said: SaidList | None = None
-    tried: SaidList | None = None
+    said: FileBackends | None = None
+    tried: FileBackends | None = None
     tried_at: float = 0.0
 
 
-class FileMemory:
+class LastAppliedStore:
     """
     The last-applied config, stored as `file-memory.json` in the data_dir.
 
@@ -70,7 +76,7 @@ class FileMemory:
     """
 
     def __init__(
-        self, path: Path, upstreams: Mapping[str, Remembered], disk: Disk, warning: str = ""
+        self, path: Path, upstreams: Mapping[str, AppliedRecord], disk: Disk, warning: str = ""
     ) -> None:
         self._path = path
         self._upstreams = dict(upstreams)
@@ -79,7 +85,7 @@ class FileMemory:
         self.warning = warning
 
     @classmethod
-    def open(cls, data_dir: str | Path, disk: Disk | None = None) -> FileMemory:
+    def open(cls, data_dir: str | Path, disk: Disk | None = None) -> LastAppliedStore:
         """Load the record if it exists. Raise StartError if the file cannot be read."""
         disk = disk or Disk()
         path = Path(data_dir) / MEMORY_FILE
@@ -92,9 +98,9 @@ class FileMemory:
         if data is None:
             return cls(path, {}, disk)
         try:
-            return cls(path, _from_file(data), disk)
-        except (DamagedError, KeyError, TypeError, ValueError, AttributeError) as error:
-            reason = str(error) if isinstance(error, DamagedError) else repr(error)
+            return cls(path, _decode_records(data), disk)
+        except (CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:
+            reason = str(error) if isinstance(error, CorruptFileError) else repr(error)
             return cls(
                 path,
                 {},
@@ -104,59 +110,63 @@ class FileMemory:
                 "config file",
             )
 
-    def last_said(self, upstream: str, registry: Registry, member: str) -> SaidList | None:
+    def last_applied(self, upstream: str, registry: Registry, member: str) -> FileBackends | None:
         """Return the backends that this member's file last applied to an upstream, or None."""
-        remembered = self._upstreams.get(upstream, Remembered())
+        record = self._upstreams.get(upstream, AppliedRecord())
         entry = registry.upstreams.get(upstream)
-        if remembered.tried is not None and entry is not None and entry.view is not None:
+        if record.tried is not None and entry is not None and entry.view is not None:
             moved = entry.view.changed
-            if moved.by.member == member and moved.at == remembered.tried_at:
-                return remembered.tried
-        return remembered.said
+            if moved.by.member == member and moved.at == record.tried_at:
+                return record.tried
+        return record.said
 
-    def note_tried(self, tried: Mapping[str, SaidList], at: float) -> None:
+    def record_attempt(self, tried: Mapping[str, FileBackends], at: float) -> None:
         """Persist the backends about to be proposed. `at` must be the commands' timestamp."""
         with self._writing:
             self._write(
                 {
-                    name: Remembered(self._upstreams.get(name, Remembered()).said, said, at)
-                    for name, said in tried.items()
+                    name: AppliedRecord(
+                        self._upstreams.get(name, AppliedRecord()).said, backends, at
+                    )
+                    for name, backends in tried.items()
                 }
             )
 
-    def note_said(self, said: Mapping[str, SaidList]) -> None:
+    def record_applied(self, backends: Mapping[str, FileBackends]) -> None:
         """Persist the file's backends after they have been committed."""
         with self._writing:
-            self._write({name: Remembered(each) for name, each in said.items()})
+            self._write({name: AppliedRecord(each) for name, each in backends.items()})
 
-    def _write(self, news: Mapping[str, Remembered]) -> None:
-        """Persist the updates. On OSError or UnsettledError, the in-memory record is unchanged."""
-        upstreams = {name: each for name, each in self._upstreams.items() if name not in news}
-        upstreams |= news  # Append, so that upstreams no longer in the file are evicted first.
+    def _write(self, updates: Mapping[str, AppliedRecord]) -> None:
+        """Persist the updates. On OSError or NotDurableError, the in-memory record is unchanged."""
+        upstreams = {name: each for name, each in self._upstreams.items() if name not in updates}
+        upstreams |= updates  # Append, so that upstreams no longer in the file are evicted first.
         while len(upstreams) > UPSTREAMS_MAX:
             del upstreams[next(iter(upstreams))]
         if upstreams == self._upstreams:
             return
         self._disk.replace(
             self._path,
-            seal(MEMORY_FORMAT, {name: to_plain(each) for name, each in upstreams.items()}),
+            encode_checksummed(
+                MEMORY_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}
+            ),
         )
         self._upstreams = upstreams
 
 
 @dataclass(frozen=True, slots=True)
-class FileSays(Membership):
+class FileMembership(DeclaredBackends):
     """The upstreams and backends that a config file declares."""
 
     @classmethod
-    def of(cls, config: Config) -> FileSays:
+    def from_config(cls, config: Config) -> FileMembership:
         """Extract them from a validated config."""
         return cls(
             upstreams={
                 name: None
                 if upstream.backends is None
                 else tuple(
-                    Said(backend.address, backend.name, backend.weight, backend.backup)
+                    FileBackend(backend.address, backend.name, backend.weight, backend.backup)
                     for backend in upstream.backends
                 )
                 for name, upstream in config.upstream.items()
@@ -166,47 +176,49 @@ class FileSays(Membership):
         )
 
 
-def left_behind(before: Container[str], file: FileSays, registry: Registry) -> Iterator[str]:
+def runtime_change_warnings(
+    before: Container[str], file: FileMembership, registry: Registry
+) -> Iterator[str]:
     """
     Yield a warning for each upstream that is new in the file but has runtime changes.
 
     `before` holds the upstreams of the previous config. The changes may have been made through the
     API months ago and forgotten.
     """
-    for name, said in file.upstreams.items():
+    for name, backends in file.upstreams.items():
         entry = registry.upstreams.get(name)
-        if said is None or entry is None or name in before:
+        if backends is None or entry is None or name in before:
             continue
-        named = said_by_key(said)
-        unlike = [f"{key} was removed" for key in named if key not in entry.backends]
+        named = backends_by_key(backends)
+        drift = [f"{key} was removed" for key in named if key not in entry.backends]
         for key, backend in entry.backends.items():
             if backend.ttl is None and key not in named:
-                unlike.append(f"{key} was added")
+                drift.append(f"{key} was added")
             elif backend.ttl is None and backend.state is not State.ACTIVE:
-                unlike.append(f"{key} is {backend.state.value}")
-        if unlike:
-            more = f" and {len(unlike) - LEFT_NAMED_MAX} more" * (len(unlike) > LEFT_NAMED_MAX)
+                drift.append(f"{key} is {backend.state.value}")
+        if drift:
+            more = f" and {len(drift) - LISTED_MAX} more" * (len(drift) > LISTED_MAX)
             yield (
                 f"upstream {name} was changed at runtime before it was added to the config file, "
-                f"and those changes are kept: {', '.join(unlike[:LEFT_NAMED_MAX])}{more}; see `lb "
+                f"and those changes are kept: {', '.join(drift[:LISTED_MAX])}{more}; see `lb "
                 f"backend list {name}`"
             )
 
 
 def plan_proposals(
-    memory: FileMemory,
-    says: FileSays,
+    memory: LastAppliedStore,
+    declared: FileMembership,
     registry: Registry,
     *,
-    by: By,
+    by: Actor,
     at: float,
     force: bool = False,
 ) -> list[ApplyFile]:
     """Return one command for each upstream that is new or whose backends changed in the file."""
     plans = []
-    for name, said in says.upstreams.items():
-        last = memory.last_said(name, registry, by.member)
-        if name in registry.upstreams and (said is None or _same(said, last)):
+    for name, backends in declared.upstreams.items():
+        last = memory.last_applied(name, registry, by.member)
+        if name in registry.upstreams and (backends is None or _same_backends(backends, last)):
             continue
         plans.append(
             ApplyFile(
@@ -214,49 +226,49 @@ def plan_proposals(
                 by=by,
                 at=at,
                 force=force,
-                active_min=says.active_min.get(name, 0.0),
+                active_min=declared.active_min.get(name, 0.0),
                 remembered=last,
-                said=said,
-                version=says.version,
+                said=backends,
+                version=declared.version,
             )
         )
     return plans
 
 
-def plan_sync(says: FileSays, *, by: By, at: float) -> list[SyncFile]:
+def plan_sync(declared: FileMembership, *, by: Actor, at: float) -> list[SyncFile]:
     """Return the commands for `lb config sync`, which resets the file view to this file."""
     return [
         SyncFile(
             upstream=name,
             by=by,
             at=at,
-            active_min=says.active_min.get(name, 0.0),
-            said=said,
-            version=says.version,
+            active_min=declared.active_min.get(name, 0.0),
+            said=backends,
+            version=declared.version,
         )
-        for name, said in says.upstreams.items()
-        if said is not None
+        for name, backends in declared.upstreams.items()
+        if backends is not None
     ]
 
 
 @dataclass(slots=True)
-class FileOutcome:
+class FileSyncResult:
     """
     The results of a config file's proposals.
 
     Attributes:
         replies: The registry's reply for each upstream.
-        turned_away: Proposals rejected before they reached the registry, for example because the
+        rejected: Proposals rejected before they reached the registry, for example because the
             log is full.
         pending: Upstreams whose proposal could not be decided and must be retried.
-        why_pending: The reason for `pending`, for the operator.
+        pending_reason: The reason for `pending`, for the operator.
         warnings: Other messages for the operator.
     """
 
     replies: dict[str, Reply] = field(default_factory=dict)
-    turned_away: dict[str, RefusedError] = field(default_factory=dict)
+    rejected: dict[str, RefusedError] = field(default_factory=dict)
     pending: list[str] = field(default_factory=list)
-    why_pending: str = ""
+    pending_reason: str = ""
     warnings: list[str] = field(default_factory=list)
 
     def changed(self) -> list[dict[str, Any]]:
@@ -274,15 +286,15 @@ class FileOutcome:
 
     def refused(self) -> list[dict[str, str]]:
         """Return the refusals for a reload response: `{"upstream", "reason", "detail", "hint"}`."""
-        said = [
+        refusals = [
             (name, reply.refusal.code.value, reply.refusal.detail, reply.refusal.hint)
             for name, reply in self.replies.items()
             if reply.refusal is not None
         ]
-        said += [(name, e.code, e.message, e.hint) for name, e in self.turned_away.items()]
+        refusals += [(name, e.code, e.message, e.hint) for name, e in self.rejected.items()]
         return [
             {"upstream": name, "reason": public_name(code), "detail": detail, "hint": hint}
-            for name, code, detail, hint in said
+            for name, code, detail, hint in refusals
         ]
 
     def stale(self) -> list[dict[str, str]]:
@@ -303,69 +315,69 @@ class FileOutcome:
 
 
 async def propose_all(
-    store: Store, memory: FileMemory, commands: Sequence[ApplyFile | SyncFile]
-) -> FileOutcome:
+    store: RegistryStore, memory: LastAppliedStore, commands: Sequence[ApplyFile | SyncFile]
+) -> FileSyncResult:
     """
     Propose the planned commands, and record the committed ones in `memory`.
 
     The record of a refused upstream is not updated, so the next reload tries again.
     """
-    outcome = FileOutcome()
-    speaking = {command.upstream: command for command in commands if command.said is not None}
-    tried = {name: command.said or () for name, command in speaking.items()}
-    if speaking:
-        at = next(iter(speaking.values())).at
-        await _note(lambda: memory.note_tried(tried, at), outcome)
-    for start in range(0, len(commands), PROPOSED_AT_ONCE):
-        some = commands[start : start + PROPOSED_AT_ONCE]
-        replies = await asyncio.gather(*map(store.propose, some), return_exceptions=True)
-        for command, reply in zip(some, replies, strict=True):
+    outcome = FileSyncResult()
+    with_backends = {command.upstream: command for command in commands if command.said is not None}
+    tried = {name: command.said or () for name, command in with_backends.items()}
+    if with_backends:
+        at = next(iter(with_backends.values())).at
+        await _save_record(lambda: memory.record_attempt(tried, at), outcome)
+    for start in range(0, len(commands), PROPOSAL_BATCH):
+        batch = commands[start : start + PROPOSAL_BATCH]
+        replies = await asyncio.gather(*map(store.propose, batch), return_exceptions=True)
+        for command, reply in zip(batch, replies, strict=True):
             if isinstance(reply, Reply):
                 outcome.replies[command.upstream] = reply
             elif isinstance(reply, RefusedError):
-                outcome.turned_away[command.upstream] = reply
+                outcome.rejected[command.upstream] = reply
             elif isinstance(reply, NoQuorum | NotStored | UnknownOutcome):
                 # Retrying is safe, because an edit takes effect only once.
                 outcome.pending.append(command.upstream)
-                outcome.why_pending = reply.message
+                outcome.pending_reason = reply.message
             else:
                 raise reply
-    said = {
+    backends = {
         name: tried[name]
         for name, reply in outcome.replies.items()
         if name in tried and reply.outcome is not Outcome.REFUSED
     }
-    if said:
-        await _note(lambda: memory.note_said(said), outcome)
+    if backends:
+        await _save_record(lambda: memory.record_applied(backends), outcome)
     return outcome
 
 
-def try_all(
+def dry_run_all(
     registry: Registry, commands: Sequence[ApplyFile | SyncFile | RemoveUpstream]
-) -> tuple[FileOutcome, Registry]:
+) -> tuple[FileSyncResult, Registry]:
     """Dry-run `propose_all`: return its outcome and the resulting registry, changing nothing."""
-    outcome = FileOutcome()
+    outcome = FileSyncResult()
     for command in commands:
         registry, outcome.replies[command.upstream] = apply(registry, command)
     return outcome, registry
 
 
-async def _note(note: Callable[[], None], outcome: FileOutcome) -> None:
+async def _save_record(note: Callable[[], None], outcome: FileSyncResult) -> None:
     try:
         await asyncio.to_thread(note)
-    except (OSError, UnsettledError) as error:
+    except (OSError, NotDurableError) as error:
         # Harmless: after a restart the same change is proposed again and has no effect.
-        outcome.warnings.append(f"cannot save the last-applied config: {reason_of(error)}")
+        outcome.warnings.append(f"cannot save the last-applied config: {error_reason(error)}")
 
 
-def _same(said: SaidList, last: SaidList | None) -> bool:
-    return last is not None and said_by_key(said) == said_by_key(last)
+def _same_backends(backends: FileBackends, last: FileBackends | None) -> bool:
+    return last is not None and backends_by_key(backends) == backends_by_key(last)
 
 
-def _from_file(data: bytes) -> dict[str, Remembered]:
-    form, body = unseal(data)
-    if form != MEMORY_FORMAT:
-        raise DamagedError(
-            f"the file has format {form}, but this version reads format {MEMORY_FORMAT}"
+def _decode_records(data: bytes) -> dict[str, AppliedRecord]:
+    version, body = decode_checksummed(data)
+    if version != MEMORY_FORMAT:
+        raise CorruptFileError(
+            f"the file has format {version}, but this version reads format {MEMORY_FORMAT}"
         )
-    return {name: from_plain(Remembered, each) for name, each in body.items()}
+    return {name: from_dict(AppliedRecord, each) for name, each in body.items()}

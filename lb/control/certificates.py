@@ -23,45 +23,50 @@ import orjson
 
 from lb.config.certificates import (
     BadCertificateError,
-    Bundle,
-    Pair,
-    day_of,
-    group_tls,
-    read_bundle,
-    read_pair,
+    CaBundle,
+    CertKeyPair,
+    cluster_tls,
+    format_utc_minute,
+    read_ca_bundle,
+    read_cert_and_key,
 )
 from lb.config.schema import Config
-from lb.control.acme.account import Account, account_of
-from lb.control.file_watcher import Stamp, stamp_of
+from lb.control.acme.account import AcmeAccount, acme_account_for
+from lb.control.file_watcher import Stamp, file_stamps
 from lb.ipc.config_snapshot import TLS
-from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, ordered_names
+from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, acme_cert_paths
 from lb.model import CertificateRef
-from lb.net.tls import ALPN, HTTP2, client_context, load_pair, new_context
+from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
 
 log = logging.getLogger(__name__)
 
 PART: Final = "control/certificates"
-OURS: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
-INTERVAL: Final = 1.0  # Polling interval, in seconds.
-PATIENCE: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
-SOON: Final = 14 * 86_400.0  # Warn this many seconds before a certificate expires,
-SOON_SHARE: Final = 1 / 6  # but only once less than this fraction of its lifetime remains.
-DAILY: Final = 86_400.0  # Interval between those warnings.
-AGAIN_SECONDS: Final = 60.0  # Delay before unusable files are read again.
+CONTROLLER_ONLY: Final = {
+    "admin",
+    "cluster",
+}  # Certificates used only by these are not given to workers.
+POLL_S: Final = 1.0  # Polling interval, in seconds.
+GRACE_S: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
+EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warn this many seconds before a certificate expires,
+EXPIRY_WARN_FRACTION: Final = (
+    1 / 6
+)  # but only once less than this fraction of its lifetime remains.
+WARN_INTERVAL_S: Final = 86_400.0  # Interval between those warnings.
+RETRY_S: Final = 60.0  # Delay before unusable files are read again.
 
 Key = tuple[str, ...]  # (certificate path, key path), or (CA bundle path,).
 
 
 @dataclass(slots=True)
-class _Held:
+class _CertEntry:
     """The last good version of a certificate or CA bundle, and the state of its files."""
 
-    value: Pair | Bundle | None  # None if it has not been readable since startup.
+    value: CertKeyPair | CaBundle | None  # None if it has not been readable since startup.
     stamp: Stamp = ()
     bad_since: float | None = None  # On the monotonic clock.
     error: str | None = None  # Why the version on disk was rejected.
-    again_at: float = inf  # When to read the files again even if unchanged, in Unix time.
-    warned: float = 0.0
+    retry_at: float = inf  # When to read the files again even if unchanged, in Unix time.
+    warned_at: float = 0.0
 
 
 class OutOfDateError(BadCertificateError):
@@ -88,34 +93,36 @@ class CertificateStore:
         self,
         wall: Callable[[], float],
         on_change: Callable[[], None],
-        patience: float = PATIENCE,
+        grace_s: float = GRACE_S,
     ) -> None:
-        self._wall = wall
+        self._wall_clock = wall
         self._on_change = on_change
-        self._patience = patience
-        self._held: dict[Key, _Held] = {}
-        self._prepared: dict[Key, _Held] = {}
-        self._before: dict[Key, _Held] = {}  # From the previous config, in case it is restored.
+        self._grace_s = grace_s
+        self._entries: dict[Key, _CertEntry] = {}
+        self._prepared: dict[Key, _CertEntry] = {}
+        self._previous: dict[
+            Key, _CertEntry
+        ] = {}  # From the previous config, in case it is restored.
         self._users: dict[Key, list[str]] = {}
         self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
         self.current = NO_CERTIFICATES
-        self.account: Account | None = None  # The ACME account, if the config uses ACME.
+        self.account: AcmeAccount | None = None  # The ACME account, if the config uses ACME.
         self.failed: dict[Key, str] = {}  # Errors of failed ACME orders.
 
     # Updates
 
     def restore(self, parts: Mapping[str, bytes]) -> None:
         """Restore the previous controller's certificates, in case the files are now invalid."""
-        for files, plain in orjson.loads(parts.get(PART, b"[]")):
-            pem = parts.get(TLS + plain["digest"])
-            if "pem" in plain:
-                pem = plain["pem"].encode("latin-1")
+        for files, data in orjson.loads(parts.get(PART, b"[]")):
+            pem = parts.get(TLS + data["digest"])
+            if "pem" in data:
+                pem = data["pem"].encode("latin-1")
             if pem is not None and len(files) == 2:
-                names = tuple(plain["names"])
-                pair = Pair(plain["digest"], names, plain["starts"], plain["ends"], pem)
-                self._held[tuple(files)] = _Held(pair)
+                names = tuple(data["names"])
+                pair = CertKeyPair(data["digest"], names, data["starts"], data["ends"], pem)
+                self._entries[tuple(files)] = _CertEntry(pair)
             elif pem is not None:
-                self._held[tuple(files)] = _Held(Bundle(plain["digest"], pem))
+                self._entries[tuple(files)] = _CertEntry(CaBundle(data["digest"], pem))
 
     async def prepare(self, config: Config, *, lenient: bool = False) -> None:
         """
@@ -128,133 +135,141 @@ class CertificateStore:
             BadCertificateError: A file is unusable and `lenient` is False.
         """
         self._prepared = {}
-        await asyncio.to_thread(account_of, config)
-        ordered = set(ordered_names(config).values())
-        for key in _wanted(config):
-            held, stamp = self._held.get(key) or _Held(None), stamp_of(key)
+        await asyncio.to_thread(acme_account_for, config)
+        ordered = set(acme_cert_paths(config).values())
+        for key in _referenced_files(config):
+            entry, stamp = self._entries.get(key) or _CertEntry(None), file_stamps(key)
             try:
-                self._prepared[key] = await asyncio.to_thread(self._read, key, held)
+                self._prepared[key] = await asyncio.to_thread(self._load_entry, key, entry)
             except OutOfDateError:
-                self._prepared[key] = held  # The next `look` detects and reports this.
+                self._prepared[key] = entry  # The next `poll_files` detects and reports this.
             except BadCertificateError as error:
                 if key in ordered:
-                    self._prepared[key] = held if held.value else _Held(None, stamp)
+                    self._prepared[key] = entry if entry.value else _CertEntry(None, stamp)
                     continue
                 if not lenient:
                     raise
-                self._prepared[key] = replace(held, error=error.message)
-                log.error("%s: %s", error.message, _instead(held))
+                self._prepared[key] = replace(entry, error=error.message)
+                log.error("%s: %s", error.message, _describe_fallback(entry))
 
-    def follow(self, config: Config) -> None:
+    def activate(self, config: Config) -> None:
         """Switch to `config`, which must have been passed to `prepare` or be the previous one."""
-        wanted = _wanted(config)
-        self._users, self.account = wanted, account_of(config)
-        known = {**self._before, **self._held, **self._prepared}
-        self._before, self._prepared = self._held, {}
-        self._held = {key: known[key] for key in wanted}
-        self._show()
+        wanted = _referenced_files(config)
+        self._users, self.account = wanted, acme_account_for(config)
+        known = {**self._previous, **self._entries, **self._prepared}
+        self._previous, self._prepared = self._entries, {}
+        self._entries = {key: known[key] for key in wanted}
+        self._rebuild_current()
 
     async def run(self) -> None:
         """Poll the files until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL)
-            await self.look()
+            await asyncio.sleep(POLL_S)
+            await self.poll_files()
 
-    async def look(self) -> None:
+    async def poll_files(self) -> None:
         """Check all files once, and load those that have changed and are valid."""
-        changed, known = False, tuple(self._held.items())
+        changed, known = False, tuple(self._entries.items())
         # Use one thread call: with 1,000 hostnames, a call for each would cost a seventh of a core.
-        stamps = await asyncio.to_thread(lambda: [stamp_of(key) for key, _ in known])
-        for (key, held), stamp in zip(known, stamps, strict=True):
-            self._warn_of_end(key, held)
-            now = self._wall()
-            if stamp == held.stamp and held.bad_since is None and now < held.again_at:
+        stamps = await asyncio.to_thread(lambda: [file_stamps(key) for key, _ in known])
+        for (key, entry), stamp in zip(known, stamps, strict=True):
+            self._warn_if_expiring(key, entry)
+            now = self._wall_clock()
+            if stamp == entry.stamp and entry.bad_since is None and now < entry.retry_at:
                 continue
-            changed |= await self._take_up(key, held, stamp)
-        if changed or self.current.out_of_date != self._out_of_date():
-            self._show()
+            changed |= await self._reload_entry(key, entry, stamp)
+        if changed or self.current.out_of_date != self._out_of_date_keys():
+            self._rebuild_current()
             self._on_change()
 
-    async def _take_up(self, key: Key, held: _Held, stamp: Stamp) -> bool:
+    async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: Stamp) -> bool:
         try:
-            found = await asyncio.to_thread(self._read, key, held)
+            found = await asyncio.to_thread(self._load_entry, key, entry)
         except BadCertificateError as error:
-            self._refuse(key, held, stamp, error)
+            self._record_load_error(key, entry, stamp, error)
             return False
-        if self._held.get(key) is not held:
+        if self._entries.get(key) is not entry:
             return False  # A reload happened in the meantime.
-        self._held[key] = found
+        self._entries[key] = found
         self._prepared.pop(key, None)  # Drop the older version that a dry run may have left.
-        if held.error is not None:
+        if entry.error is not None:
             log.info("%s: the file on disk is valid again", key[0])
         assert found.value is not None, "the certificate must have been loaded"
-        if held.value is not None and found.value.digest == held.value.digest:
-            return held.error is not None
+        if entry.value is not None and found.value.digest == entry.value.digest:
+            return entry.error is not None
         log.info("%s changed on disk and was reloaded", key[0])
         return True
 
-    def _refuse(self, key: Key, held: _Held, stamp: Stamp, error: BadCertificateError) -> None:
+    def _record_load_error(
+        self, key: Key, entry: _CertEntry, stamp: Stamp, error: BadCertificateError
+    ) -> None:
         now = time.monotonic()
-        if held.bad_since is None:
-            held.bad_since = now
-        elif now - held.bad_since >= self._patience:
+        if entry.bad_since is None:
+            entry.bad_since = now
+        elif now - entry.bad_since >= self._grace_s:
             # Stop retrying on every poll, until the files change again.
-            held.bad_since, held.stamp = None, stamp
+            entry.bad_since, entry.stamp = None, stamp
             # The read may have failed because of a temporary disk error, so retry later.
-            again_at = self._wall() + AGAIN_SECONDS
-            held.again_at = error.until if isinstance(error, OutOfDateError) else again_at
-            if held.error != error.message:
-                log.error("%s: %s", error.message, _instead(held))
-            held.error = error.message
+            again_at = self._wall_clock() + RETRY_S
+            entry.retry_at = error.until if isinstance(error, OutOfDateError) else again_at
+            if entry.error != error.message:
+                log.error("%s: %s", error.message, _describe_fallback(entry))
+            entry.error = error.message
 
-    def _read(self, key: Key, before: _Held) -> _Held:
-        stamp = stamp_of(key)  # Stat before reading, so that a later change is detected.
+    def _load_entry(self, key: Key, before: _CertEntry) -> _CertEntry:
+        stamp = file_stamps(key)  # Stat before reading, so that a later change is detected.
         if len(key) == 1:
-            return _Held(read_bundle(key[0]), stamp)
-        found, now = read_pair(*key), self._wall()
-        if isinstance(before.value, Pair) and _is_valid(before.value, now):
-            if found.ends <= now:
+            return _CertEntry(read_ca_bundle(key[0]), stamp)
+        found, now = read_cert_and_key(*key), self._wall_clock()
+        if isinstance(before.value, CertKeyPair) and _is_valid(before.value, now):
+            if found.not_after <= now:
                 raise OutOfDateError(
-                    f"{key[0]} expired at {day_of(found.ends)}", "renew the certificate"
+                    f"{key[0]} expired at {format_utc_minute(found.not_after)}",
+                    "renew the certificate",
                 )
-            if found.starts > now:
-                words = f"{key[0]} is not valid before {day_of(found.starts)}"
+            if found.not_before > now:
+                message = f"{key[0]} is not valid before {format_utc_minute(found.not_before)}"
                 raise OutOfDateError(
-                    words, "it will be loaded automatically at that time", found.starts
+                    message, "it will be loaded automatically at that time", found.not_before
                 )
-        return _Held(found, stamp)
+        return _CertEntry(found, stamp)
 
-    def _warn_of_end(self, key: Key, held: _Held) -> None:
-        now = self._wall()
-        if now - held.warned > DAILY and (words := self._end_of(key, held)):
-            held.warned = now
-            log.warning("the certificate %s", words)
+    def _warn_if_expiring(self, key: Key, entry: _CertEntry) -> None:
+        now = self._wall_clock()
+        if now - entry.warned_at > WARN_INTERVAL_S and (
+            message := self._expiry_warning(key, entry)
+        ):
+            entry.warned_at = now
+            log.warning("the certificate %s", message)
 
-    def _end_of(self, key: Key, held: _Held) -> str | None:
+    def _expiry_warning(self, key: Key, entry: _CertEntry) -> str | None:
         """Return a warning if a certificate expires soon, has expired or is not yet valid."""
-        now, pair = self._wall(), held.value
-        if isinstance(pair, Pair) and pair.starts > now:
-            return f"{key[0]} is not valid before {day_of(pair.starts)}: check the system clock"
+        now, pair = self._wall_clock(), entry.value
+        if isinstance(pair, CertKeyPair) and pair.not_before > now:
+            return (
+                f"{key[0]} is not valid before "
+                f"{format_utc_minute(pair.not_before)}: check the system clock"
+            )
         # Short-lived certificates are renewed in their last days, so scale the threshold.
-        if not isinstance(pair, Pair) or pair.ends - now >= min(
-            SOON, (pair.ends - pair.starts) * SOON_SHARE
+        if not isinstance(pair, CertKeyPair) or pair.not_after - now >= min(
+            EXPIRY_WARN_S, (pair.not_after - pair.not_before) * EXPIRY_WARN_FRACTION
         ):
             return None
-        if pair.ends <= now:
-            return f"{key[0]} expired at {day_of(pair.ends)}: renew it"
-        return f"{key[0]} expires in {(pair.ends - now) / 86_400:.1f} days: renew it"
+        if pair.not_after <= now:
+            return f"{key[0]} expired at {format_utc_minute(pair.not_after)}: renew it"
+        return f"{key[0]} expires in {(pair.not_after - now) / 86_400:.1f} days: renew it"
 
-    def _show(self) -> None:
+    def _rebuild_current(self) -> None:
         self._contexts.clear()
         pairs, bundles, parts = {}, {}, {}
-        for key, held in self._held.items():
-            if self._is_ours(key):
+        for key, entry in self._entries.items():
+            if self._is_controller_only(key):
                 continue
-            value = held.value
+            value = entry.value
             if value is None:
                 continue
             parts[TLS + value.digest] = value.pem
-            if isinstance(value, Pair):
+            if isinstance(value, CertKeyPair):
                 pairs[key[0], key[1]] = CertificateRef(value.digest, value.names)
             else:
                 bundles[key[0]] = value.digest
@@ -263,78 +278,80 @@ class CertificateStore:
             bundles,
             parts,
             self.account.thumbprint if self.account else "",
-            self._out_of_date(),
+            self._out_of_date_keys(),
         )
 
-    def _out_of_date(self) -> frozenset[Key]:
-        now = self._wall()
+    def _out_of_date_keys(self) -> frozenset[Key]:
+        now = self._wall_clock()
         return frozenset(
             key
-            for key, held in self._held.items()
-            if isinstance(held.value, Pair) and not _is_valid(held.value, now)
+            for key, entry in self._entries.items()
+            if isinstance(entry.value, CertKeyPair) and not _is_valid(entry.value, now)
         )
 
-    def _is_ours(self, key: Key) -> bool:
+    def _is_controller_only(self, key: Key) -> bool:
         users = self._users.get(key, [])
-        return users != [] and OURS.issuperset(users)
+        return users != [] and CONTROLLER_ONLY.issuperset(users)
 
     # Queries
 
-    def pair(self, key: Key) -> Pair | None:
+    def served_cert(self, key: Key) -> CertKeyPair | None:
         """Return the certificate being served, regardless of what is on disk now."""
-        held = self._held.get(key)
-        return held.value if held is not None and isinstance(held.value, Pair) else None
+        entry = self._entries.get(key)
+        return entry.value if entry is not None and isinstance(entry.value, CertKeyPair) else None
 
-    def is_lost(self, key: Key) -> bool:
+    def has_file_error(self, key: Key) -> bool:
         """Return whether the files are missing or unusable, so that any copy is only in memory."""
-        return (held := self._held.get(key)) is not None and held.error is not None
+        return (entry := self._entries.get(key)) is not None and entry.error is not None
 
-    def to_part(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serialise the state for the next controller. PEM data for workers has its own parts."""
-        plain = []
-        for key, held in self._held.items():
-            value = held.value
+        data = []
+        for key, entry in self._entries.items():
+            value = entry.value
             if value is None:
                 continue
-            about: dict[str, Any] = {"digest": value.digest}
-            if isinstance(value, Pair):
-                about |= {"names": value.names, "starts": value.starts, "ends": value.ends}
-            if self._is_ours(key):
-                about["pem"] = value.pem.decode("latin-1")
-            plain.append((key, about))
-        return orjson.dumps(plain)
+            info: dict[str, Any] = {"digest": value.digest}
+            if isinstance(value, CertKeyPair):
+                info |= {"names": value.names, "starts": value.not_before, "ends": value.not_after}
+            if self._is_controller_only(key):
+                info["pem"] = value.pem.decode("latin-1")
+            data.append((key, info))
+        return orjson.dumps(data)
 
-    def standing(self) -> list[dict[str, Any]]:
+    def status(self) -> list[dict[str, Any]]:
         """Return each certificate's status: its users, hostnames, validity period and errors."""
         return [
             {
                 "used_by": users,
                 "cert": key[0],
-                "names": list(held.value.names) if isinstance(held.value, Pair) else [],
-                "starts": held.value.starts if isinstance(held.value, Pair) else None,
-                "expires": held.value.ends if isinstance(held.value, Pair) else None,
+                "names": list(entry.value.names) if isinstance(entry.value, CertKeyPair) else [],
+                "starts": entry.value.not_before if isinstance(entry.value, CertKeyPair) else None,
+                "expires": entry.value.not_after if isinstance(entry.value, CertKeyPair) else None,
                 "error": error,
-                "trouble": f"{error}: {_instead(held)}" if error else self._end_of(key, held),
+                "trouble": f"{error}: {_describe_fallback(entry)}"
+                if error
+                else self._expiry_warning(key, entry),
             }
             for key, users in self._users.items()
-            if (held := self._held.get(key)) is not None
-            for error in [held.error or self.failed.get(key)]
+            if (entry := self._entries.get(key)) is not None
+            for error in [entry.error or self.failed.get(key)]
         ]
 
-    def context(self, config: Config, upstream: str) -> ssl.SSLContext:
+    def probe_context(self, config: Config, upstream: str) -> ssl.SSLContext:
         """Return the TLS context for an upstream's health checks, with the workers' settings."""
         policy = config.upstream[upstream]
         tls = policy.tls
         http2 = policy.protocol == HTTP2 or (policy.health and policy.health.type == "grpc")
-        ca = self._held[tls.ca,].value if tls.ca else None
-        authorities = (ca.pem if ca else b"") if tls.ca else None
-        pair = self._held[tls.cert, tls.key].value if tls.cert else None
-        terms = (tls.verify, authorities, pair and pair.digest, http2)
-        context = self._contexts.get(terms)
+        ca = self._entries[tls.ca,].value if tls.ca else None
+        ca_pem = (ca.pem if ca else b"") if tls.ca else None
+        pair = self._entries[tls.cert, tls.key].value if tls.cert else None
+        cache_key = (tls.verify, ca_pem, pair and pair.digest, http2)
+        context = self._contexts.get(cache_key)
         if context is None:
-            context = self._contexts[terms] = client_context(
+            context = self._contexts[cache_key] = client_context(
                 verify=tls.verify,
-                authorities=authorities,
+                ca_certs=ca_pem,
                 pair=pair.pem if pair else b"",
             )
             if http2:
@@ -355,18 +372,18 @@ class CertificateStore:
             context.set_alpn_protocols(ALPN)
             if ca := config.admin.client_ca:
                 context.verify_mode = ssl.CERT_REQUIRED
-                if authorities := self._held[ca,].value:
-                    context.load_verify_locations(cadata=authorities.pem.decode())
-            if pair := self._held[tls.cert, tls.key].value:
-                load_pair(context, pair.pem)
+                if ca_pem := self._entries[ca,].value:
+                    context.load_verify_locations(cadata=ca_pem.pem.decode())
+            if pair := self._entries[tls.cert, tls.key].value:
+                load_cert_and_key(context, pair.pem)
         return context
 
 
-def _wanted(config: Config) -> dict[Key, list[str]]:
+def _referenced_files(config: Config) -> dict[Key, list[str]]:
     """Map each certificate and CA bundle in a config to the sections that use it."""
     wanted: defaultdict[Key, list[str]] = defaultdict(list)
     for name, listener in config.listener.items():
-        for files in (each for pair in listener.tls for each in pair.files()):
+        for files in (each for pair in listener.tls for each in pair.file_pairs()):
             wanted[files].append(f"listener.{name}")
         if listener.client_ca:
             wanted[listener.client_ca,].append(f"listener.{name}")
@@ -374,9 +391,9 @@ def _wanted(config: Config) -> dict[Key, list[str]]:
         wanted[tls.cert, tls.key].append("admin")
         if config.admin.client_ca:
             wanted[config.admin.client_ca,].append("admin")
-    if group := group_tls(config):
-        wanted[group.cert, group.key].append("cluster")
-        wanted[group.ca,].append("cluster")
+    if cluster := cluster_tls(config):
+        wanted[cluster.cert, cluster.key].append("cluster")
+        wanted[cluster.ca,].append("cluster")
     for name, upstream in config.upstream.items():
         if upstream.tls.cert:
             wanted[upstream.tls.cert, upstream.tls.key].append(f"upstream.{name}")
@@ -385,12 +402,16 @@ def _wanted(config: Config) -> dict[Key, list[str]]:
     return dict(sorted(wanted.items()))
 
 
-def _instead(held: _Held) -> str:
-    if held.value is None:
+def _describe_fallback(entry: _CertEntry) -> str:
+    if entry.value is None:
         return "no previous version is available to use instead"
-    until = f" until {day_of(held.value.ends)}" if isinstance(held.value, Pair) else ""
+    until = (
+        f" until {format_utc_minute(entry.value.not_after)}"
+        if isinstance(entry.value, CertKeyPair)
+        else ""
+    )
     return f"the previous version stays in use{until}"
 
 
-def _is_valid(pair: Pair, now: float) -> bool:
-    return pair.starts <= now < pair.ends
+def _is_valid(pair: CertKeyPair, now: float) -> bool:
+    return pair.not_before <= now < pair.not_after

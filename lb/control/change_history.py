@@ -19,14 +19,15 @@ from urllib.parse import quote
 
 import orjson
 
-from lb.admin.controller_api import Instance
-from lb.cluster.state_machine import Applied
-from lb.control.audit import SEVERAL, is_first_of_file, words_of
-from lb.control.reloader import in_one_line
-from lb.errors import reason_of
+from lb.admin.controller_api import ControllerApi
+from lb.cluster.state_machine import AppliedEntry
+from lb.control.audit import BATCH_THRESHOLD, describe_entry, is_new_file_upstream
+from lb.control.reloader import summarize_changes
+from lb.errors import error_reason
 from lb.registry import (
+    AcquireLock,
+    Actor,
     BlockClient,
-    By,
     Command,
     EndLocks,
     PurgeCache,
@@ -36,28 +37,27 @@ from lb.registry import (
     Reply,
     Rollout,
     SetSplit,
-    TakeLock,
-    whole_plain,
+    to_full_dict,
 )
 from lb.renames import public_name
-from lb.storage.atomic_file import Disk, UnsettledError
+from lb.storage.atomic_file import Disk, NotDurableError
 
 log = logging.getLogger(__name__)
 
 CHANGES_FILE: Final = "changes.jsonl"
-KEPT_SECONDS_MAX: Final = 31 * 86_400.0
-KEPT_BYTES_MAX: Final = 4 << 20
-LOOK_EVERY_S: Final = 1.0
+RETENTION_S: Final = 31 * 86_400.0
+HISTORY_BYTES_MAX: Final = 4 << 20
+POLL_S: Final = 1.0
 # These commands occur by the thousand and are irrelevant to incidents, so they are not recorded.
-PASSING: Final = (TakeLock, ReleaseLock, EndLocks, RenewLease)
+UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease)
 BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
-BACK: Final = "/v1/config/reload?undo=true"
+RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
 
 Plain = dict[str, Any]
 Undo = tuple[str, str, Plain | None]  # A request to the admin API: method, path, body.
 
 
-class WatchedFacts(NamedTuple):
+class PolledState(NamedTuple):
     """State that changes without a command, and is therefore polled every second."""
 
     leader: str
@@ -71,52 +71,56 @@ class ChangeHistory:
 
     def __init__(self, data_dir: str | Path, registry: Registry, wall: Callable[[], float]) -> None:
         self._path = Path(data_dir) / CHANGES_FILE
-        self._wall = wall
+        self._wall_clock = wall
         self._registry = registry
         self._lines: deque[tuple[float, bytes]] = deque()  # (Unix time, JSON line)
         self._bytes = 0
-        self._unwritten: list[bytes] = []  # Bounded by `KEPT_BYTES_MAX`, as all lines are.
+        self._unwritten: list[bytes] = []  # Bounded by `HISTORY_BYTES_MAX`, as all lines are.
         self._on_disk = 0
         self._torn = False  # The file ends in a partial line because the disk was full.
 
-    def read(self) -> None:
+    def load(self) -> None:
         """Load the history from disk, skipping anything unreadable."""
         try:
             with open(self._path, "rb") as file:
                 for line in file:
                     self._torn = not line.endswith(b"\n")
                     with suppress(ValueError, KeyError, TypeError):  # A truncated line.
-                        self._keep(float(orjson.loads(line)["at"]), line)
+                        self._append_line(float(orjson.loads(line)["at"]), line)
                 self._on_disk = file.tell()
         except FileNotFoundError:
             pass
         except OSError as error:
-            log.warning("cannot load %s: %s", self._path, reason_of(error))
+            log.warning("cannot load %s: %s", self._path, error_reason(error))
 
-    def take(self, news: Sequence[Applied]) -> None:
-        """Record applied entries that changed the revision. See `Group.subscribe_applied`."""
-        several: list[str] = []
-        for each in news:
+    def on_applied(self, entries: Sequence[AppliedEntry]) -> None:
+        """
+        Record applied entries that changed the revision. See `ClusterMember.subscribe_applied`.
+        """
+        new_upstreams: list[str] = []
+        for each in entries:
             before, self._registry = self._registry, each.registry
-            if each.replayed or is_passing(each.command):
+            if each.replayed or is_too_frequent(each.command):
                 continue
-            if is_first_of_file(each) and len(news) > SEVERAL:
-                several.append(each.command.upstream if each.command else "")
+            if is_new_file_upstream(each) and len(entries) > BATCH_THRESHOLD:
+                new_upstreams.append(each.command.upstream if each.command else "")
                 continue
-            by, at = each.written
+            by, at = each.author_and_time
             kind = each.command.kind if each.command else f"member-{each.member_change}"
-            undo = undo_of(each, before)
-            touched = [] if undo else touched_by(each)
-            told = words_of(each)
-            self.note(kind, told, by, undo=undo, touched=touched, at=at, revision=each.revision)
-        if several:
-            self.note("apply-file", f"{len(several)} new upstreams added from a config file")
+            undo = undo_request(each, before)
+            touched = [] if undo else touched_paths(each)
+            text = describe_entry(each)
+            self.record(kind, text, by, undo=undo, touched=touched, at=at, revision=each.revision)
+        if new_upstreams:
+            self.record(
+                "apply-file", f"{len(new_upstreams)} new upstreams added from a config file"
+            )
 
-    def note(
+    def record(
         self,
         kind: str,
         text: str,
-        by: By | None = None,
+        by: Actor | None = None,
         *,
         undo: Undo | None = None,
         touched: Sequence[str] = (),
@@ -131,35 +135,43 @@ class ChangeHistory:
             touched: Admin API paths whose earlier undo requests this change makes obsolete.
             at: Unix time of the change. Defaults to now.
         """
-        at = round(at or self._wall(), 3)
-        plain: Plain = {
+        at = round(at or self._wall_clock(), 3)
+        record: Plain = {
             "at": at,
             "kind": kind,
             "text": text,
-            "by": None if by is None else whole_plain(by),
+            "by": None if by is None else to_full_dict(by),
             "revision": revision,
             "undo": undo,
         }
         if touched:
-            plain["touched"] = touched
-        line = orjson.dumps(plain, option=orjson.OPT_APPEND_NEWLINE)
-        self._keep(at, line)
+            record["touched"] = touched
+        line = orjson.dumps(record, option=orjson.OPT_APPEND_NEWLINE)
+        self._append_line(at, line)
         self._unwritten.append(line)
 
-    def reloaded(self, changed: Sequence[str], by: By, *, undo: bool) -> None:
+    def record_reload(self, changed: Sequence[str], by: Actor, *, undo: bool) -> None:
         """Record a reload, if it changed anything."""
         if changed:
-            head = "restored the previous config" if undo else "reloaded"
-            back = None if undo else ("POST", BACK, None)
-            self.note("reload", f"{head}: {in_one_line(changed)}", by, undo=back, touched=[BACK])
+            prefix = "restored the previous config" if undo else "reloaded"
+            back = None if undo else ("POST", RELOAD_UNDO_PATH, None)
+            self.record(
+                "reload",
+                f"{prefix}: {summarize_changes(changed)}",
+                by,
+                undo=back,
+                touched=[RELOAD_UNDO_PATH],
+            )
 
-    def rolled_out(self, rollout: Rollout, changed: Sequence[str]) -> None:
+    def record_rollout(self, rollout: Rollout, changed: Sequence[str]) -> None:
         """Record the changes that a rollout, or the end of one, made on this instance."""
-        head = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
-        text = f"{head}: {in_one_line(changed)}"
-        self.note("rollout", text, rollout.offered.by, touched=[BACK], revision=rollout.id)
+        prefix = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
+        text = f"{prefix}: {summarize_changes(changed)}"
+        self.record(
+            "rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id
+        )
 
-    def newest(self, since: float, rows: int, kind: str = "") -> list[Plain]:
+    def latest_changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
         """
         Return up to `rows` of the latest changes since the Unix time `since`, oldest first.
 
@@ -174,69 +186,69 @@ class ChangeHistory:
                 break
             if at < since or of_kind not in line:
                 continue  # Keep scanning: entries applied during catch-up are out of time order.
-            plain = orjson.loads(line)
-            touched = plain.pop("touched", [])
-            if plain["undo"] is not None:
-                path = plain["undo"][1]
+            record = orjson.loads(line)
+            touched = record.pop("touched", [])
+            if record["undo"] is not None:
+                path = record["undo"][1]
                 touched.append(path)
                 if not changed_since.isdisjoint((path, path.partition("/backends/")[0])):
-                    plain["undo"] = None
+                    record["undo"] = None
             changed_since.update(touched)
-            found.append(plain)
+            found.append(record)
         return found[::-1]
 
-    async def run(self, instance: Instance) -> None:
-        """Record changes in `WatchedFacts` and flush the history to disk, until cancelled."""
-        before = picture_of(instance)
+    async def run(self, instance: ControllerApi) -> None:
+        """Record changes in `PolledState` and flush the history to disk, until cancelled."""
+        before = sample_state(instance)
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            now = picture_of(instance)
-            for kind, text in differences(before, now):
-                self.note(kind, text)
+            await asyncio.sleep(POLL_S)
+            now = sample_state(instance)
+            for kind, text in diff_states(before, now):
+                self.record(kind, text)
             before = now
             if self._unwritten:
-                await asyncio.to_thread(self.write)
+                await asyncio.to_thread(self.flush)
 
     async def close(self) -> None:
         """Flush the remaining entries."""
-        await asyncio.to_thread(self.write)
+        await asyncio.to_thread(self.flush)
 
-    def write(self) -> None:
+    def flush(self) -> None:
         """Flush pending entries in the calling thread. A full disk is reported by `alarms`."""
         lines = self._unwritten[:]
         del self._unwritten[: len(lines)]  # The event loop may append to this list concurrently.
         data = b"".join((b"\n" * self._torn, *lines))
         try:
-            if self._on_disk + len(data) > 2 * KEPT_BYTES_MAX:
+            if self._on_disk + len(data) > 2 * HISTORY_BYTES_MAX:
                 data = b"".join([line for _, line in tuple(self._lines)])
                 Disk().replace(self._path, data)
                 self._on_disk, written = 0, len(data)
             else:
                 with open(self._path, "ab", buffering=0) as file:
                     written = file.write(data)  # A short write if the disk has filled up.
-        except (OSError, UnsettledError) as error:
-            log.debug("cannot write %s: %s", self._path, reason_of(error))
+        except (OSError, NotDurableError) as error:
+            log.debug("cannot write %s: %s", self._path, error_reason(error))
             return
         self._on_disk += written
         self._torn = written < len(data)
 
-    def _keep(self, at: float, line: bytes) -> None:
+    def _append_line(self, at: float, line: bytes) -> None:
         self._lines.append((at, line))
         self._bytes += len(line)
-        too_old = self._wall() - KEPT_SECONDS_MAX
-        while self._lines and (self._bytes > KEPT_BYTES_MAX or self._lines[0][0] < too_old):
+        too_old = self._wall_clock() - RETENTION_S
+        while self._lines and (self._bytes > HISTORY_BYTES_MAX or self._lines[0][0] < too_old):
             self._bytes -= len(self._lines.popleft()[1])
 
 
-def picture_of(instance: Instance) -> WatchedFacts:
-    """Return the instance's current `WatchedFacts`."""
-    standing = instance.standing()
-    ends = {", ".join(each["names"]): each["expires"] for each in standing.certificates}
-    leader = instance.group.standing().leader
-    return WatchedFacts(leader, instance.unready(), ends, instance.forced())
+def sample_state(instance: ControllerApi) -> PolledState:
+    """Return the instance's current `PolledState`."""
+    status = instance.status()
+    ends = {", ".join(each["names"]): each["expires"] for each in status.certificates}
+    leader = instance.cluster.status().leader
+    return PolledState(leader, instance.not_ready_reason(), ends, instance.forced())
 
 
-def differences(before: WatchedFacts, now: WatchedFacts) -> Iterator[tuple[str, str]]:
+def diff_states(before: PolledState, now: PolledState) -> Iterator[tuple[str, str]]:
     """Yield (kind, description) for each difference between two samples."""
     if now.leader != before.leader:
         was = f"; the previous leader was {before.leader}" if before.leader else ""
@@ -254,12 +266,14 @@ def differences(before: WatchedFacts, now: WatchedFacts) -> Iterator[tuple[str, 
                 yield "forced", f"{upstream}: {key} is {to} on this instance only"
 
 
-def is_passing(command: Command | None) -> bool:
+def is_too_frequent(command: Command | None) -> bool:
     """Return whether a command is too frequent to record, such as a tag purge for each sale."""
-    return isinstance(command, PASSING) or (isinstance(command, PurgeCache) and bool(command.tags))
+    return isinstance(command, UNRECORDED) or (
+        isinstance(command, PurgeCache) and bool(command.tags)
+    )
 
 
-def undo_of(applied: Applied, before: Registry) -> Undo | None:
+def undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
     if isinstance(command, SetSplit):
@@ -270,35 +284,35 @@ def undo_of(applied: Applied, before: Registry) -> Undo | None:
         return "PUT", path, {"shares": {name: f"{100 * share:g}%" for name, share in split.shares}}
     if isinstance(command, BlockClient) and command.lasts:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
-    return None if command is None else _undo_of_backend(command, applied.reply, before)
+    return None if command is None else _backend_undo_request(command, applied.reply, before)
 
 
-def touched_by(applied: Applied) -> list[str]:
+def touched_paths(applied: AppliedEntry) -> list[str]:
     """Return the API paths that an entry changed: one backend, or the upstreams of several."""
     command, changes = applied.command, applied.reply.changes if applied.reply else ()
     name = command.upstream if command is not None else ""
     if len(changes) == 1:
-        return [_path_of(changes[0].upstream or name, changes[0].key)]
-    return sorted({_path_of(each.upstream or name) for each in changes})
+        return [_api_path(changes[0].upstream or name, changes[0].key)]
+    return sorted({_api_path(each.upstream or name) for each in changes})
 
 
-def _path_of(upstream: str, key: str = "") -> str:
+def _api_path(upstream: str, key: str = "") -> str:
     path = f"/v1/upstreams/{quote(upstream, safe='')}"
     return f"{path}/backends/{quote(key, safe=':')}" if key else path
 
 
-def _undo_of_backend(command: Command, reply: Reply | None, before: Registry) -> Undo | None:
+def _backend_undo_request(command: Command, reply: Reply | None, before: Registry) -> Undo | None:
     if reply is None or len(reply.changes) != 1 or command.by.source != "api":
         return None
     [change] = reply.changes
     name = change.upstream or command.upstream
-    path = _path_of(name, change.key)
+    path = _api_path(name, change.key)
     upstream = before.upstreams.get(name)
     entry = upstream.backends.get(change.key) if upstream else None
     if entry is None:
         return ("DELETE", path, None) if change.what == "added" else None
-    said = {key: value for key, value in whole_plain(entry).items() if key in BACKEND_FIELDS}
+    values = {key: value for key, value in to_full_dict(entry).items() if key in BACKEND_FIELDS}
     if change.what == "removed":
-        return "PUT", path, said
-    fields = {key: value for key, value in said.items() if key in change.fields}
+        return "PUT", path, values
+    fields = {key: value for key, value in values.items() if key in change.fields}
     return ("PATCH", path, fields) if fields else None

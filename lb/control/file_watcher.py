@@ -19,25 +19,25 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from lb.config.diagnostics import ConfigErrors
-from lb.config.load import Loaded, is_same
-from lb.config.rollout import InPlace
-from lb.config.secret_files import secret_files
+from lb.config.load import LoadedConfig, digests_match
+from lb.config.rollout import AppliedRollout
+from lb.config.secret_files import secret_file_paths
 from lb.errors import AccordError
 
 log = logging.getLogger(__name__)
 
-INTERVAL = 1.0  # Polling interval, in seconds.
-REST_SECONDS_MAX = 10.0  # How long a reload waits for files that are still being written.
+POLL_S = 1.0  # Polling interval, in seconds.
+STABLE_WAIT_MAX_S = 10.0  # How long a reload waits for files that are still being written.
 ERROR_LENGTH_MAX = 500  # Maximum length of the first config error, as shown in the status.
 
-LOOKS_TILL_AGAIN = 30  # Polls until a failed parse or reload is retried with unchanged files.
+RETRY_POLLS = 30  # Polls until a failed parse or reload is retried with unchanged files.
 
 SAME = "same"
 CHANGED = "changed"
 
 # Log messages for any state other than `SAME`.
-OTHER = "the config on disk differs from the running config: %s"
-UNKNOWN = "cannot compare the config on disk with the running config: %s"
+DIFFERS_MESSAGE = "the config on disk differs from the running config: %s"
+UNKNOWN_MESSAGE = "cannot compare the config on disk with the running config: %s"
 
 Stamp = tuple[tuple[int, int, int], ...]
 
@@ -60,110 +60,112 @@ class FileWatcher:
 
     def __init__(
         self,
-        judge: Callable[[], Awaitable[Loaded]],
+        parse: Callable[[], Awaitable[LoadedConfig]],
         on_change: Callable[[], Awaitable[None]],
         wall: Callable[[], float],
-        interval: float = INTERVAL,
+        interval: float = POLL_S,
     ) -> None:
-        self._judge = judge
+        self._parse = parse
         self._on_change = on_change
-        self._wall = wall
+        self._wall_clock = wall
         self._interval = interval
         self._files: tuple[str, ...] = ()
         self._secrets: tuple[str, ...] = ()  # Paths of secret files.
         self._digest = self._undone = ""
-        self._read: tuple[tuple[str, ...], str, Stamp | None] = ((), "", None)
-        self._judged: Stamp | None = None  # The stamp at the last parse.
-        self._seen: Stamp | None = None  # The stamp at the last poll.
-        self._looks_till_again = 0  # 0 if no retry is scheduled.
+        self._last_read: tuple[tuple[str, ...], str, Stamp | None] = ((), "", None)
+        self._parsed_stamp: Stamp | None = None  # The stamp at the last parse.
+        self._polled_stamp: Stamp | None = None  # The stamp at the last poll.
+        self._retry_polls = 0  # 0 if no retry is scheduled.
         self.on_disk = SAME
-        self.rollout: InPlace | None = None  # How the files last compared with the active rollout.
+        self.rollout: AppliedRollout | None = (
+            None  # How the files last compared with the active rollout.
+        )
 
-    def follow(self, loaded: Loaded, undone: str = "") -> None:
+    def track_config(self, loaded: LoadedConfig, undone: str = "") -> None:
         """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""
         self._files, self._digest = loaded.files, loaded.digest
         # The directories of secret files are not polled, since unrelated files may change there.
-        self._secrets = secret_files(loaded.config)
+        self._secrets = secret_file_paths(loaded.config)
         self._undone, self.rollout = undone, None
         # Do not stat here: the files may have changed since they were read. Unless `read` recorded
         # their stamp, the next poll parses them once and finds the same digest.
-        *read, stamp = self._read
-        self._judged = stamp if read == [loaded.files, loaded.digest] else None
-        self.on_disk, self._looks_till_again = SAME, 0
+        *read, stamp = self._last_read
+        self._parsed_stamp = stamp if read == [loaded.files, loaded.digest] else None
+        self.on_disk, self._retry_polls = SAME, 0
 
-    async def read(self) -> Loaded:
+    async def read_config(self) -> LoadedConfig:
         """Parse the files for a caller that may activate the result."""
         files = self._files
         # Stat before parsing, so that a later write is detected.
-        stamp = await asyncio.to_thread(_stamp, files, self._secrets)
-        judged = await self._judge()
-        self._read = (judged.files, judged.digest, stamp if judged.files == files else None)
-        return judged
+        stamp = await asyncio.to_thread(_config_stamp, files, self._secrets)
+        loaded = await self._parse()
+        self._last_read = (loaded.files, loaded.digest, stamp if loaded.files == files else None)
+        return loaded
 
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
             await asyncio.sleep(self._interval)
-            await self.look()
+            await self.poll()
 
-    async def rest(self) -> None:
+    async def wait_until_stable(self) -> None:
         """
         Wait until the files have been unmodified for one interval, in case a write is in progress.
 
-        A half-written file can be valid. The wait ends after `REST_SECONDS_MAX` regardless.
+        A half-written file can be valid. The wait ends after `STABLE_WAIT_MAX_S` regardless.
         """
-        began = time.monotonic()
+        start = time.monotonic()
         files = (*self._files, *self._secrets)
-        seen = await asyncio.to_thread(_changed_at, files)
+        seen = await asyncio.to_thread(_latest_ctime, files)
         # File timestamps use the wall clock. For one in the future, wait a full interval.
-        pause = self._interval - min(max(self._wall() - seen, 0.0), self._interval)
-        while pause > 0 and time.monotonic() - began < REST_SECONDS_MAX:
+        pause = self._interval - min(max(self._wall_clock() - seen, 0.0), self._interval)
+        while pause > 0 and time.monotonic() - start < STABLE_WAIT_MAX_S:
             await asyncio.sleep(pause)
-            before, seen = seen, await asyncio.to_thread(_changed_at, files)
+            before, seen = seen, await asyncio.to_thread(_latest_ctime, files)
             pause = self._interval if seen != before else 0.0
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Poll once, and parse the files if they have changed and then stopped changing."""
         files = self._files
-        if self._looks_till_again:
-            self._looks_till_again -= 1
-            if not self._looks_till_again:
-                self._judged = None
-        stamp = await asyncio.to_thread(_stamp, files, self._secrets)
-        at_rest, self._seen = stamp == self._seen, stamp
-        if not at_rest or stamp == self._judged:
+        if self._retry_polls:
+            self._retry_polls -= 1
+            if not self._retry_polls:
+                self._parsed_stamp = None
+        stamp = await asyncio.to_thread(_config_stamp, files, self._secrets)
+        stable, self._polled_stamp = stamp == self._polled_stamp, stamp
+        if not stable or stamp == self._parsed_stamp:
             return
         before, digest = self.on_disk, self._digest
-        found, of = await self._judge_now(digest)
+        found, disk_digest = await self._compare_on_disk(digest)
         if digest != self._digest or files != self._files:
             return  # A reload happened in the meantime, so the result is obsolete.
-        self._judged = stamp
+        self._parsed_stamp = stamp
         self.on_disk = found
         # The error may be a missing certificate, whose file is not polled here, so retry later.
-        self._looks_till_again = 0 if found in (SAME, CHANGED) else LOOKS_TILL_AGAIN
+        self._retry_polls = 0 if found in (SAME, CHANGED) else RETRY_POLLS
         if found not in (SAME, before):
-            log.warning(UNKNOWN if found.startswith("unknown") else OTHER, found)
+            log.warning(UNKNOWN_MESSAGE if found.startswith("unknown") else DIFFERS_MESSAGE, found)
         if found == SAME or found.startswith("unknown"):
             return
-        if of is not None and is_same(of, self._undone):
+        if disk_digest is not None and digests_match(disk_digest, self._undone):
             return
         try:
             await self._on_change()
         except AccordError:  # The reload has already logged the error.
-            self._looks_till_again = LOOKS_TILL_AGAIN
+            self._retry_polls = RETRY_POLLS
 
-    async def _judge_now(self, digest: str) -> tuple[str, str | None]:
+    async def _compare_on_disk(self, digest: str) -> tuple[str, str | None]:
         """Return the new value of `on_disk`, and the digest of the files if they are valid."""
         try:
-            judged = await self._judge()
+            loaded = await self._parse()
         except AccordError as error:
             word = "invalid" if isinstance(error, ConfigErrors) else "unknown"
-            return f"{word}: {error.brief}"[:ERROR_LENGTH_MAX], None
-        self.rollout = judged.rollout
-        return SAME if is_same(judged.digest, digest) else CHANGED, judged.digest
+            return f"{word}: {error.summary}"[:ERROR_LENGTH_MAX], None
+        self.rollout = loaded.rollout
+        return SAME if digests_match(loaded.digest, digest) else CHANGED, loaded.digest
 
 
-def _changed_at(files: tuple[str, ...]) -> float:
+def _latest_ctime(files: tuple[str, ...]) -> float:
     """Return the latest ctime of the files, which covers any kind of modification."""
     newest = 0.0
     for path in files:
@@ -172,17 +174,17 @@ def _changed_at(files: tuple[str, ...]) -> float:
     return newest
 
 
-def _stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> Stamp:
-    folders = sorted({os.path.dirname(path) for path in files})
-    return stamp_of((*files, *folders, *secrets))
+def _config_stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> Stamp:
+    directories = sorted({os.path.dirname(path) for path in files})
+    return file_stamps((*files, *directories, *secrets))
 
 
-def stamp_of(paths: Iterable[str]) -> Stamp:
+def file_stamps(paths: Iterable[str]) -> Stamp:
     """Return a fingerprint that changes with any change to the files, including permissions."""
-    return tuple(map(_stamp_one, paths))
+    return tuple(map(_file_stamp, paths))
 
 
-def _stamp_one(path: str) -> tuple[int, int, int]:
+def _file_stamp(path: str) -> tuple[int, int, int]:
     """Return (ctime, size, inode), following symlinks to the file that is actually read."""
     try:
         found = os.stat(path)

@@ -6,19 +6,19 @@ import logging
 import os
 
 from lb.control.controller import Controller
-from lb.control.parser_client import Parser, ParserProcess
+from lb.control.parser_client import ParserClient, ParserProcess
 
 log = logging.getLogger(__name__)
 
 
-async def work(config_path: str, fd: int, first: ParserProcess) -> int:
+async def run_controllers(config_path: str, fd: int, first: ParserProcess) -> int:
     """
     Run the controller, and restart it whenever the supervisor requests that.
 
     `first` is the already running parser process. During an upgrade, this process releases its
     resources but stays alive: if the upgrade fails, its code may no longer be on disk.
     """
-    parser = Parser(config_path, first)
+    parser = ParserClient(config_path, first)
     try:
         while await Controller(config_path, parser).main(os.dup(fd)):
             log.debug(

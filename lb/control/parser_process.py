@@ -5,7 +5,7 @@ Each request is one line of JSON. Each response is a line with a byte count, fol
 bytes of JSON. A megabyte of TOML is slow to parse and plugin code can do anything, so each file is
 parsed in a short-lived fork. Imports are most of the work, and are done once before forking. For
 the same reason, a controller's first parser is forked from the controller early in its startup (see
-`forked`). Later parsers run as `python -m lb.control.parser_process`.
+`fork_parser`). Later parsers run as `python -m lb.control.parser_process`.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from typing import IO, Any, NoReturn
 
 from lb.config import rollout
 from lb.config.diagnostics import Problem
-from lb.config.load import ConfigErrors, Loaded, load
+from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.schema import Config
-from lb.config.secrets import REVEALED
-from lb.ipc.build_id import build_on_disk
-from lb.ipc.forked import Forked
-from lb.renames import reports_rename
-from lb.support.linux import keep_descriptors, memory_file
+from lb.config.secrets import DUMP_PLAINTEXT
+from lb.ipc.build_id import build_id_on_disk
+from lb.ipc.forked import ForkedProcess
+from lb.renames import is_rename_message
+from lb.support.linux import close_fds_except, create_memfd
 
-PARSE_SECONDS_MAX = 30.0
-PATIENCE = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
+PARSE_TIMEOUT_S = 30.0
+CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
 OUTPUT_BYTES_MAX = 64 * 1024 * 1024  # 1 MiB of plain addresses expands to about 20 MiB.
-SAID_BYTES_MAX = 64 * 1024
+STDERR_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 PR_SET_PDEATHSIG = 1  # <sys/prctl.h>
 
 
-class ForkedParser(Forked):
+class ForkedParser(ForkedProcess):
     """A parser process forked from this process."""
 
     stderr: IO[bytes] | None = None  # Shared with this process; the parser does not write to it.
@@ -53,9 +53,9 @@ class ForkedParser(Forked):
         self.stdout = stdout
 
 
-def forked() -> ForkedParser:
+def fork_parser() -> ForkedParser:
     """Fork a parser process. This process must not have threads or an event loop yet."""
-    (asked, ask), (answers, answer) = os.pipe(), os.pipe()
+    (request_read, request_write), (responses, response) = os.pipe(), os.pipe()
     pid = os.fork()
     if pid == 0:
         status = 1
@@ -64,22 +64,27 @@ def forked() -> ForkedParser:
             with open("/proc/self/comm", "w") as name:
                 name.write("lb-parser")
             null = os.open(os.devnull, os.O_RDWR)
-            for fd in {STDIN, STDOUT} - {asked, answer}:  # The pipes may have been given fd 0 or 1.
+            for fd in {STDIN, STDOUT} - {
+                request_read,
+                response,
+            }:  # The pipes may have been given fd 0 or 1.
                 os.dup2(null, fd)
-            keep_descriptors(STDIN, STDOUT, STDERR, asked, answer)
-            with open(asked, "rb") as questions, open(answer, "wb") as to:
-                serve(questions, to)
+            close_fds_except(STDIN, STDOUT, STDERR, request_read, response)
+            with open(request_read, "rb") as requests, open(response, "wb") as to:
+                serve(requests, to)
             status = 0
         except BrokenPipeError:
             pass  # The controller has exited.
         finally:
             os._exit(status)
-    os.close(asked)
-    os.close(answer)
-    return ForkedParser(pid, open(ask, "wb", buffering=0), open(answers, "rb", buffering=0))
+    os.close(request_read)
+    os.close(response)
+    return ForkedParser(
+        pid, open(request_write, "wb", buffering=0), open(responses, "rb", buffering=0)
+    )
 
 
-def ask(
+def send_parse_request(
     stdin: IO[bytes], path: str, *, offered: str = "", at_start: bool = False, known: str = ""
 ) -> None:
     """
@@ -93,8 +98,8 @@ def ask(
             rollout is unusable.
         known: The `content` digest of a config that need not be sent again.
     """
-    question = {"path": path, "offered": offered, "at_start": at_start, "known": known}
-    stdin.write(json.dumps(question).encode() + b"\n")
+    request = {"path": path, "offered": offered, "at_start": at_start, "known": known}
+    stdin.write(json.dumps(request).encode() + b"\n")
     stdin.flush()
 
 
@@ -104,85 +109,85 @@ def main() -> int:
     return 0
 
 
-def serve(questions: IO[bytes], answers: IO[bytes]) -> None:
+def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     """Serve parse requests until end of file."""
     gc.freeze()  # Forks share these pages only until a collection writes to them.
-    while line := questions.readline():
-        answer = answer_of(json.loads(line))
-        answers.write(b"%d\n%s" % (len(answer), answer))
-        answers.flush()
+    while line := requests.readline():
+        response = parse_in_fork(json.loads(line))
+        responses.write(b"%d\n%s" % (len(response), response))
+        responses.flush()
 
 
-def answer_of(question: dict[str, Any]) -> bytes:
+def parse_in_fork(request: dict[str, Any]) -> bytes:
     """Parse a file in a fork. Return its JSON response, or its last output if it died."""
     with (
-        open(memory_file("answer"), "w+b") as answer,
-        open(memory_file("said"), "w+b") as said,
+        open(create_memfd("answer"), "w+b") as response,
+        open(create_memfd("said"), "w+b") as output,
     ):
         parser, child = os.getpid(), os.fork()
         if child == 0:
-            _end_with(parser)
-            _answer_and_end(question, answer.fileno(), said.fileno())
+            _die_with_parent(parser)
+            _parse_and_exit(request, response.fileno(), output.fileno())
         _, status = os.waitpid(child, 0)
         if status == 0:
-            answer.seek(0)
-            return answer.read(OUTPUT_BYTES_MAX)
-        said.seek(max(0, said.seek(0, os.SEEK_END) - SAID_BYTES_MAX))
-        words = said.read(SAID_BYTES_MAX).decode(errors="replace").strip()
-    return json.dumps({"build": build_on_disk(), "died": words or ended_by(status)}).encode()
+            response.seek(0)
+            return response.read(OUTPUT_BYTES_MAX)
+        output.seek(max(0, output.seek(0, os.SEEK_END) - STDERR_BYTES_MAX))
+        text = output.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
+    return json.dumps({"build": build_id_on_disk(), "died": text or describe_exit(status)}).encode()
 
 
-def ended_by(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe how a process exited, given its wait status."""
     code = os.waitstatus_to_exitcode(status)
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
 
-def parsed(
+def parse_to_dict(
     path: str, offered: str = "", *, at_start: bool = False, known: str = ""
 ) -> dict[str, Any]:
     """
-    Return a `Loaded`, or the config errors, as JSON data.
+    Return a `LoadedConfig`, or the config errors, as JSON data.
 
     `build` identifies the installed version of the program. `content` is a digest of the config. If
     it equals `known`, `config` is None.
     """
-    build = {"build": build_on_disk()}
+    build = {"build": build_id_on_disk()}
     try:
-        plain = build | loaded_to_plain(_load(path, offered, at_start=at_start))
+        data = build | loaded_to_dict(_load(path, offered, at_start=at_start))
     except ConfigErrors as errors:
-        return build | errors.as_plain()
-    content = hashlib.sha256(json.dumps(plain["config"]).encode()).hexdigest()
-    return plain | {"content": content} | ({"config": None} if content == known else {})
+        return build | errors.to_dict()
+    content = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
+    return data | {"content": content} | ({"config": None} if content == known else {})
 
 
-def _load(path: str, offered: str, *, at_start: bool) -> Loaded:
+def _load(path: str, offered: str, *, at_start: bool) -> LoadedConfig:
     if offered:
-        rolled = rollout.read(Path(offered))
-        return load(path, os.environ, PATIENCE, lambda _: rolled)
+        rolled = rollout.read_rollout_file(Path(offered))
+        return load(path, os.environ, CERT_GRACE_S, lambda _: rolled)
     try:
-        return load(path, os.environ, PATIENCE, rollout.kept_in, at_start=at_start)
+        return load(path, os.environ, CERT_GRACE_S, rollout.read_stored_rollout, at_start=at_start)
     except ConfigErrors as errors:
         if not at_start:
             raise
         loaded = load(path, os.environ, at_start=True)
-        if any(reports_rename(problem.message) for problem in errors.problems):
-            raise _outdated_rollout(loaded.config.node.data_dir, errors) from None
+        if any(is_rename_message(problem.message) for problem in errors.problems):
+            raise _outdated_rollout_error(loaded.config.node.data_dir, errors) from None
         warning = (
             f"the rolled-out config is invalid on this instance, so {path} is used instead: "
-            f"{errors.brief}"
+            f"{errors.summary}"
         )
         return replace(loaded, warnings=(*loaded.warnings, warning))
 
 
-def _outdated_rollout(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
+def _outdated_rollout_error(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
     """
     Return the error for a stored rollout that uses renamed keys.
 
     Falling back to the local config file would silently change routing after an upgrade.
     """
     summary = Problem(
-        os.path.join(data_dir, rollout.KEPT_FILE),
+        os.path.join(data_dir, rollout.ROLLOUT_FILE),
         line=0,
         column=0,
         message="the rollout stored in this file uses old config names, so Accord cannot start",
@@ -192,20 +197,20 @@ def _outdated_rollout(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
     return ConfigErrors((summary, *errors.problems), errors.count + 1)
 
 
-def config_to_plain(config: Config) -> dict[str, Any]:
+def config_to_dict(config: Config) -> dict[str, Any]:
     """
     Convert a config to JSON data, including its secrets.
 
     Unset values are omitted: with thousands of upstreams nearly all values are defaults, and each
     one would be validated again on loading.
     """
-    return config.model_dump(mode="json", context=REVEALED, exclude_unset=True)
+    return config.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
 
 
-def loaded_to_plain(loaded: Loaded, plain_config: object = None) -> dict[str, Any]:
-    """Convert a `Loaded` to JSON data. `plain_config` is its config, if already converted."""
+def loaded_to_dict(loaded: LoadedConfig, config_json: object = None) -> dict[str, Any]:
+    """Convert a `LoadedConfig` to JSON data. `config_json` is its config, if already converted."""
     return {
-        "config": plain_config or config_to_plain(loaded.config),
+        "config": config_json or config_to_dict(loaded.config),
         "files": list(loaded.files),
         "digest": loaded.digest,
         "warnings": list(loaded.warnings),
@@ -213,43 +218,43 @@ def loaded_to_plain(loaded: Loaded, plain_config: object = None) -> dict[str, An
     }
 
 
-def loaded_from_plain(plain: dict[str, Any], known: Config | None = None) -> Loaded:
-    """Invert `loaded_to_plain`. `known` is the config, if the parser did not resend it."""
-    return Loaded(
-        config=known or Config.model_validate(plain["config"]),
-        files=tuple(plain["files"]),
-        digest=plain["digest"],
-        warnings=tuple(plain["warnings"]),
-        rollout=rollout.InPlace(**kept) if (kept := plain.get("rollout")) else None,
+def loaded_from_dict(data: dict[str, Any], known: Config | None = None) -> LoadedConfig:
+    """Invert `loaded_to_dict`. `known` is the config, if the parser did not resend it."""
+    return LoadedConfig(
+        config=known or Config.model_validate(data["config"]),
+        files=tuple(data["files"]),
+        digest=data["digest"],
+        warnings=tuple(data["warnings"]),
+        rollout=rollout.AppliedRollout(**stored) if (stored := data.get("rollout")) else None,
     )
 
 
-def _end_with(parser: int) -> None:
+def _die_with_parent(parser: int) -> None:
     """Have the kernel kill this fork when the parser exits, whatever a plugin is doing."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parser:
         os._exit(1)  # The parser exited before prctl, so no signal will arrive.
 
 
-def _answer_and_end(question: dict[str, Any], answer: int, said: int) -> NoReturn:
-    """Parse in the fork and exit. The response goes to fd `answer`, other output to `said`."""
+def _parse_and_exit(request: dict[str, Any], response: int, output: int) -> NoReturn:
+    """Parse in the fork and exit. The response goes to fd `response`, other output to `output`."""
     status = 1
     try:
-        signal.alarm(int(PARSE_SECONDS_MAX) + 1)
+        signal.alarm(int(PARSE_TIMEOUT_S) + 1)
         gc.disable()  # The fork is short-lived, and collections took a sixth of its time.
         with suppress(OSError):  # A seccomp filter may deny this.
             _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-            most = (
+            limit = (
                 OUTPUT_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, OUTPUT_BYTES_MAX)
             )
-            resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
+            resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
         # stdin may be the pipe from which the parser reads its requests.
         os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
-        os.dup2(said, STDOUT)
-        os.dup2(said, STDERR)
-        plain = json.dumps(parsed(**question)).encode()
-        with open(answer, "wb", closefd=False) as file:
-            file.write(plain)
+        os.dup2(output, STDOUT)
+        os.dup2(output, STDERR)
+        data = json.dumps(parse_to_dict(**request)).encode()
+        with open(response, "wb", closefd=False) as file:
+            file.write(data)
         status = 0
     except BaseException:
         traceback.print_exc()

@@ -15,68 +15,72 @@ from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
-from lb.admin.backend_status import look_at
-from lb.admin.controller_api import Instance
-from lb.admin.reads import entry_of
+from lb.admin.backend_status import backend_status
+from lb.admin.controller_api import ControllerApi
+from lb.admin.reads import upstream_entry
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 # How long both conditions must hold, so that peers' reports postdate the fault.
-AFTER_S: Final = 8.0
-LOOKED_AT_MAX: Final = 1_000  # If this many backends are unusable, all are assumed to be.
+ISOLATED_AFTER_S: Final = 8.0
+CHECKED_MAX: Final = 1_000  # If this many backends are unusable, all are assumed to be.
 
 
-class Isolation:
-    """Detects isolation. `why` is the reason for not being ready, or "" if not isolated."""
+class IsolationDetector:
+    """Detects isolation. `reason` is the reason for not being ready, or "" if not isolated."""
 
     def __init__(
         self,
-        instance: Instance,
+        instance: ControllerApi,
         others: Callable[[], Mapping[str, Mapping[str, Any]]],
         changed: Callable[[], None],
     ) -> None:
-        """`others` returns each other member's latest status, which includes its `told` fields."""
+        """
+        `others` returns each other member's latest status, which includes its `peer_status` fields.
+        """
         self._instance = instance
-        self._others = others
-        self._changed = changed
+        self._peer_statuses = others
+        self._on_change = changed
         self._since: float | None = None
-        self.reaches = True  # Some backend is usable, or there are no backends.
-        self.why = ""
+        self.can_reach = True  # Some backend is usable, or there are no backends.
+        self.reason = ""
 
     async def run(self) -> None:
         """Check periodically, until cancelled."""
         while True:
-            self.look(monotonic())
-            await asyncio.sleep(LOOK_S)
+            self.check(monotonic())
+            await asyncio.sleep(POLL_S)
 
-    def told(self) -> dict[str, Any]:
+    def peer_status(self) -> dict[str, Any]:
         """Return the status fields to share with other members."""
-        return {"reaches": self.reaches}
+        return {"reaches": self.can_reach}
 
-    def look(self, now: float) -> None:
-        """Update `reaches` and `why`. `now` is monotonic time, in seconds."""
-        before, self.why = self.why, ""
-        self.reaches = reaches_any(self._instance)
-        able = sorted(name for name, said in self._others().items() if said.get("reaches"))
-        if self.reaches or not (able or self._instance.config.node.needs_backends):
+    def check(self, now: float) -> None:
+        """Update `can_reach` and `reason`. `now` is monotonic time, in seconds."""
+        before, self.reason = self.reason, ""
+        self.can_reach = has_usable_backend(self._instance)
+        able = sorted(
+            name for name, status in self._peer_statuses().items() if status.get("reaches")
+        )
+        if self.can_reach or not (able or self._instance.config.node.needs_backends):
             self._since = None
         else:
             self._since = now if self._since is None else self._since
-            if now - self._since >= AFTER_S:
+            if now - self._since >= ISOLATED_AFTER_S:
                 others = f", although member {able[0]} can reach some" if able else ""
-                self.why = f"this instance cannot reach any usable backend{others}"
-        if bool(before) is not bool(self.why):
-            log.warning("%s", self.why or "ready: this instance can reach backends again")
-            self._changed()
+                self.reason = f"this instance cannot reach any usable backend{others}"
+        if bool(before) is not bool(self.reason):
+            log.warning("%s", self.reason or "ready: this instance can reach backends again")
+            self._on_change()
 
 
-def reaches_any(instance: Instance) -> bool:
+def has_usable_backend(instance: ControllerApi) -> bool:
     """Return whether this instance has a usable backend, or has no backends at all."""
     backends = (
         (name, backend)
         for name in instance.config.upstream
-        for backend in entry_of(instance, name).backends.values()
+        for backend in upstream_entry(instance, name).backends.values()
     )
-    usable = (look_at(instance, *each).usable for each in islice(backends, LOOKED_AT_MAX))
+    usable = (backend_status(instance, *each).usable for each in islice(backends, CHECKED_MAX))
     return next(usable, True) or any(usable)

@@ -20,100 +20,101 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from lb.cluster.proposals import RefusedError, Store
-from lb.config.diff import ConfigDiff, diff, security_changes
-from lb.config.drift import live_differences
-from lb.config.load import Loaded, is_same
-from lb.config.schema import Config, Group
+from lb.cluster.proposals import RefusedError, RegistryStore
+from lb.config.diff import ConfigDiff, auth_restart_keys, diff
+from lb.config.drift import find_backend_drift
+from lb.config.load import LoadedConfig, digests_match
+from lb.config.schema import Cluster, Config
 from lb.config.section import Section, needs_restart
 from lb.config.store import STORE_KEYS
-from lb.control.active_config import ConfigInForce
+from lb.control.active_config import ActiveConfig
 from lb.control.backend_sync import (
-    FileMemory,
-    FileOutcome,
-    FileSays,
-    left_behind,
+    FileMembership,
+    FileSyncResult,
+    LastAppliedStore,
+    dry_run_all,
     plan_proposals,
     plan_sync,
     propose_all,
-    try_all,
+    runtime_change_warnings,
 )
-from lb.control.publisher import Publisher
-from lb.control.split_reset import end_overtaken, written_at
+from lb.control.publisher import SnapshotPublisher
+from lb.control.split_reset import latest_mtime, reset_superseded_splits
 from lb.control.supervisor_client import SupervisorClient
-from lb.control.upstream_eviction import Ask, make_room, plan_room
+from lb.control.upstream_eviction import QueryMembers, evict_upstreams, plan_evictions
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError
-from lb.registry import ApplyFile, By, Registry, RemoveUpstream, whole_plain
+from lb.registry import Actor, ApplyFile, Registry, RemoveUpstream, to_full_dict
 
 log = logging.getLogger(__name__)
 
 Wait = Callable[[], Awaitable[None]]
 
-CHANGES_NAMED_MAX = 5  # Changes listed in one log line; the rest are only counted.
+CHANGES_LISTED_MAX = 5  # Changes listed in one log line; the rest are only counted.
 RELOADS_MAX = 8  # One runs and the others wait. Further reloads are rejected.
-LIVE_SECONDS_MAX = 5.0  # Time for workers to apply a reload; more if preparing it took longer.
-NAMES_SECONDS_MAX = 2.0  # Wait for new hostnames to resolve; slower results are applied later.
-PENDING_AGAIN = 0.5  # Seconds between retries of undecided proposals.
+APPLY_TIMEOUT_S = 5.0  # Time for workers to apply a reload; more if preparing it took longer.
+RESOLVE_TIMEOUT_S = 2.0  # Wait for new hostnames to resolve; slower results are applied later.
+PENDING_RETRY_S = 0.5  # Seconds between retries of undecided proposals.
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ReloaderDeps:
     """
     The dependencies of `Reloader`.
 
     Attributes:
         parse: Reads and validates the config file.
         prepare: Loads the certificates that a config references.
-        adopt: Activates a config. Once it returns, all components and new config snapshots use that
+        activate: Activates a config. Once it returns, all components and new config snapshots use
+            that
             config. It is called with the old config to roll back.
         wall: Returns Unix time.
     """
 
-    parse: Callable[[], Awaitable[Loaded]]
+    parse: Callable[[], Awaitable[LoadedConfig]]
     prepare: Callable[[Config], Awaitable[None]]
-    adopt: Callable[[ConfigInForce], None]
+    activate: Callable[[ActiveConfig], None]
     supervisor: SupervisorClient
-    store: Store
-    memory: FileMemory
-    publisher: Publisher
+    store: RegistryStore
+    memory: LastAppliedStore
+    publisher: SnapshotPublisher
     resolver: Resolver
     wall: Callable[[], float]
-    ask: Ask  # Queries the status of the other members.
-    member: str = ""  # This instance's name, as in `By`.
+    query_members: QueryMembers  # Queries the status of the other members.
+    member: str = ""  # This instance's name, as in `Actor`.
 
 
 class Reloader:
     """The only way to change the active config. Reloads run one at a time."""
 
-    def __init__(self, parts: Parts, in_force: ConfigInForce) -> None:
-        self._parts = parts
-        self._in_force = in_force
-        self._turn = asyncio.Lock()
-        self._asked = 0
-        self._again: asyncio.Task[None] | None = None
+    def __init__(self, deps: ReloaderDeps, active: ActiveConfig) -> None:
+        self._deps = deps
+        self._active = active
+        self._lock = asyncio.Lock()
+        self._queue_length = 0
+        self._retry_task: asyncio.Task[None] | None = None
         # The last requested config, its applicable version, and its keys that need a restart.
         self._last: tuple[Config, Config, list[str]] | None = None
-        self._before = b""  # The previous config for undo, as `ConfigInForce.part`.
+        self._previous = b""  # The previous config for undo, as `ActiveConfig.part`.
 
     @property
-    def in_force(self) -> ConfigInForce:
+    def active(self) -> ActiveConfig:
         """The active config and its origin."""
-        return self._in_force
+        return self._active
 
-    async def start(self) -> FileOutcome:
+    async def start(self) -> FileSyncResult:
         """At startup, propose the backend changes made since the file was last applied."""
-        async with self._turn:
-            return await self._propose(By(member=self._parts.member, source="file"), force=False)
+        async with self._lock:
+            return await self._propose(Actor(member=self._deps.member, source="file"), force=False)
 
     async def when_idle(self, then: Callable[[], None]) -> None:
         """Call `then` once all previously requested reloads have finished."""
-        async with self._turn:
+        async with self._lock:
             then()
 
     async def reload(
         self,
-        by: By,
+        by: Actor,
         *,
         dry_run: bool = False,
         force: bool = False,
@@ -133,32 +134,32 @@ class Reloader:
             ConfigErrors: The file is invalid. Nothing has changed.
             AccordError: A valid config could not be activated. Nothing has changed.
         """
-        async with self._queued():
+        async with self._reload_lock():
             if after is not None:
                 await after()
-            loaded = await (self._loaded_before() if undo else self._parts.parse())
-            await self._parts.prepare(loaded.config)
+            loaded = await (self._load_previous() if undo else self._deps.parse())
+            await self._deps.prepare(loaded.config)
             if loaded.rollout is not None and loaded.rollout.strays:
                 raise RefusedError(
                     "rollout-active",
-                    f"{self._in_force.path} changes settings that the active rollout "
+                    f"{self._active.path} changes settings that the active rollout "
                     "overrides (a rollout is a config deployed to all instances)",
                     "apply the change with `lb rollout apply`, or run `lb rollout detach` first",
                 )
-            changes, config = await self._compared_with(loaded.config)
+            changes, config = await self._diff_with_active(loaded.config)
             loaded = replace(loaded, config=config)
             if dry_run:
-                return await self._foresee(loaded, changes, by, force=force)
-            undone = self._in_force.loaded.digest if undo else ""
-            return await self._go_live(loaded, changes, by, force=force, undone=undone)
+                return await self._dry_run(loaded, changes, by, force=force)
+            undone = self._active.loaded.digest if undo else ""
+            return await self._apply_config(loaded, changes, by, force=force, undone=undone)
 
-    async def _compared_with(self, wanted: Config) -> tuple[ConfigDiff, Config]:
+    async def _diff_with_active(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
         Return the differences from the active config, and the config to apply without a restart.
 
         If that config is already active, the same object is returned, so components can skip work.
         """
-        running = self._in_force.loaded.config
+        running = self._active.loaded.config
         if wanted is running:
             return ConfigDiff(), running
         if self._last is not None and self._last[0] is wanted and self._last[1] is running:
@@ -168,9 +169,9 @@ class Reloader:
         self._last = wanted, config, changes.needs_restart
         return changes, config
 
-    def require_before(self) -> None:
+    def require_undoable(self) -> None:
         """Raise RefusedError unless there is a reload that can be undone."""
-        if self._in_force.loaded.rollout is not None:
+        if self._active.loaded.rollout is not None:
             hint = "run `lb rollout rollback` to restore the previous config on all instances"
             raise RefusedError(
                 "rollout-active",
@@ -178,10 +179,10 @@ class Reloader:
                 "config from `lb rollout apply`",
                 hint,
             )
-        if self._in_force.undone and not self._before:
+        if self._active.undone and not self._previous:
             what = "the last reload has already been undone"
             raise RefusedError("no-previous-config", what, "edit the config file and reload it")
-        if not self._before:
+        if not self._previous:
             raise RefusedError(
                 "no-previous-config",
                 "there is no reload to undo: none has changed the config since the controller "
@@ -189,135 +190,142 @@ class Reloader:
                 "edit the config file and reload it",
             )
 
-    async def _loaded_before(self) -> Loaded:
-        self.require_before()
-        return (await asyncio.to_thread(ConfigInForce.from_part, self._before)).loaded
+    async def _load_previous(self) -> LoadedConfig:
+        self.require_undoable()
+        return (await asyncio.to_thread(ActiveConfig.from_part, self._previous)).loaded
 
-    async def hold(self, config: Config) -> list[str]:
-        """Bind the additional sockets that `config` needs. Return their addresses for `let_go`."""
-        held = addresses_of(self._in_force.loaded.config)
-        new = [address for address in addresses_of(config) if address not in held]
-        await self._parts.supervisor.ensure(new)
+    async def bind_sockets(self, config: Config) -> list[str]:
+        """
+        Bind the additional sockets that `config` needs. Return their addresses for
+        `release_sockets`.
+        """
+        held = listener_addresses(self._active.loaded.config)
+        new = [address for address in listener_addresses(config) if address not in held]
+        await self._deps.supervisor.bind_listeners(new)
         return new
 
-    async def let_go(self, addresses: Iterable[str]) -> None:
-        """Release sockets bound by `hold`, except those that the active config uses."""
-        async with self._turn:
-            used = addresses_of(self._in_force.loaded.config)
-            self._parts.supervisor.forget(each for each in addresses if each not in used)
+    async def release_sockets(self, addresses: Iterable[str]) -> None:
+        """Release sockets bound by `bind_sockets`, except those that the active config uses."""
+        async with self._lock:
+            used = listener_addresses(self._active.loaded.config)
+            self._deps.supervisor.unbind(each for each in addresses if each not in used)
 
-    async def take(self, loaded: Loaded) -> dict[str, Any]:
+    async def apply_rollout(self, loaded: LoadedConfig) -> dict[str, Any]:
         """Activate a rollout on this instance. Fails like `reload`, changing nothing."""
-        async with self._turn:
-            await self._parts.prepare(loaded.config)
-            running = self._in_force.loaded.config
+        async with self._lock:
+            await self._deps.prepare(loaded.config)
+            running = self._active.loaded.config
             changes = await asyncio.to_thread(diff, running, loaded.config)
             loaded = replace(loaded, config=keep_restart_keys(running, loaded.config))
-            by = By(member=self._parts.member, source="rollout")
-            reply = await self._go_live(loaded, changes, by, force=False)
+            by = Actor(member=self._deps.member, source="rollout")
+            reply = await self._apply_config(loaded, changes, by, force=False)
             # Report its backend changes too, although the registry already had them.
             return reply | {"changed": changes.changed}
 
-    async def release(self) -> None:
+    async def detach_rollout(self) -> None:
         """Detach the active config from its rollout. The next reload reads the local file."""
-        async with self._turn:
-            loaded = replace(self._in_force.loaded, rollout=None)
-            self._adopt(replace(self._in_force, loaded=loaded))
+        async with self._lock:
+            loaded = replace(self._active.loaded, rollout=None)
+            self._set_active(replace(self._active, loaded=loaded))
 
-    async def sync(self, by: By, *, dry_run: bool = False) -> dict[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool = False) -> dict[str, Any]:
         """Reset the registry's file view to the backends in the active config."""
-        parts = self._parts
-        async with self._queued():
-            config = self._in_force.loaded.config
-            says = FileSays.of(config)
-            commands = plan_sync(says, by=by, at=parts.wall())
+        deps = self._deps
+        async with self._reload_lock():
+            config = self._active.loaded.config
+            declared = FileMembership.from_config(config)
+            commands = plan_sync(declared, by=by, at=deps.wall())
             if dry_run:
-                outcome, _ = try_all(parts.store.registry, commands)
-                live = _live(config, parts.store.registry)
+                outcome, _ = dry_run_all(deps.store.registry, commands)
+                live = _runtime_differences(config, deps.store.registry)
                 return _sync_reply(outcome, dry_run=True) | {"live": live}
-            outcome = await propose_all(parts.store, parts.memory, commands)
+            outcome = await propose_all(deps.store, deps.memory, commands)
             return _sync_reply(outcome, dry_run=False)
 
     async def close(self) -> None:
         """Stop retrying pending proposals."""
-        again, self._again = self._again, None
-        if again is not None:
-            again.cancel()
-            await asyncio.gather(again, return_exceptions=True)
+        task, self._retry_task = self._retry_task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     @asynccontextmanager
-    async def _queued(self) -> AsyncIterator[None]:
+    async def _reload_lock(self) -> AsyncIterator[None]:
         """Acquire the reload lock. Raise OperatorError if too many reloads are queued."""
-        if self._asked >= RELOADS_MAX:
+        if self._queue_length >= RELOADS_MAX:
             raise OperatorError(
                 f"too many reloads are queued (limit {RELOADS_MAX})",
                 "wait for a reload to finish, then try again",
             )
-        self._asked += 1
+        self._queue_length += 1
         try:
-            async with self._turn:
+            async with self._lock:
                 yield
         finally:
-            self._asked -= 1
+            self._queue_length -= 1
 
     # Reloading
 
-    async def _go_live(
-        self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool, undone: str = ""
+    async def _apply_config(
+        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool, undone: str = ""
     ) -> dict[str, Any]:
-        loop, parts, before = asyncio.get_running_loop(), self._parts, self._in_force
-        began = loop.time()
-        after = before.followed_by(loaded, parts.wall(), undone)
-        await asyncio.to_thread(after.write_out)
-        old, new = addresses_of(before.loaded.config), addresses_of(loaded.config)
-        with parts.resolver.holding(_names_to_come(loaded.config)):
+        loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
+        start = loop.time()
+        after = before.next_generation(loaded, deps.wall(), undone)
+        await asyncio.to_thread(after.precompute)
+        old, new = listener_addresses(before.loaded.config), listener_addresses(loaded.config)
+        with deps.resolver.also_resolving(_backend_addresses(loaded.config)):
             with ExitStack() as undo:
                 added = [address for address in new if address not in old]
-                await parts.supervisor.ensure(added)
-                undo.callback(parts.supervisor.forget, added)
-                await parts.resolver.first_answers(NAMES_SECONDS_MAX)
-                undo.callback(self._adopt, before)
-                self._adopt(after)
-                parts.publisher.rehearse()
+                await deps.supervisor.bind_listeners(added)
+                undo.callback(deps.supervisor.unbind, added)
+                await deps.resolver.wait_first_lookups(RESOLVE_TIMEOUT_S)
+                undo.callback(self._set_active, before)
+                self._set_active(after)
+                deps.publisher.dry_run()
                 undo.pop_all()
             # From here on the config is active, even if the registry refuses the backend changes.
             outcome = await self._propose(by, force=force)
-            outcome.warnings += await self._end_splits(before.loaded.config, loaded, by)
-            outcome.warnings += left_behind(
-                before.loaded.config.upstream, FileSays.of(loaded.config), parts.store.registry
+            outcome.warnings += await self._reset_splits(before.loaded.config, loaded, by)
+            outcome.warnings += runtime_change_warnings(
+                before.loaded.config.upstream,
+                FileMembership.from_config(loaded.config),
+                deps.store.registry,
             )
-            edition = parts.publisher.publish()
-            patience = max(LIVE_SECONDS_MAX, loop.time() - began)
-            silent = await parts.publisher.wait_live(edition.number, patience)
-        for slot in sorted(silent):
+            snapshot = deps.publisher.publish()
+            timeout = max(APPLY_TIMEOUT_S, loop.time() - start)
+            lagging = await deps.publisher.wait_acked(snapshot.number, timeout)
+        for slot in sorted(lagging):
             log.error(
                 "worker %d did not load the new config (snapshot %d) within %.0f s: replacing "
                 "the worker",
-                *(slot, edition.number, patience),
+                *(slot, snapshot.number, timeout),
             )
-            parts.supervisor.replace(slot)
-        parts.supervisor.forget(address for address in old if address not in new)
+            deps.supervisor.replace_worker(slot)
+        deps.supervisor.unbind(address for address in old if address not in new)
         if undone:
-            self._before = b""  # A repeated undo must not bring the undone config back.
-        elif not is_same(loaded.digest, before.loaded.digest):
+            self._previous = b""  # A repeated undo must not bring the undone config back.
+        elif not digests_match(loaded.digest, before.loaded.digest):
             # A reload of unchanged files must not overwrite the undo target. A rollout is never an
             # undo target, because it must be restored on all instances or on none.
-            self._before = b"" if before.loaded.rollout else before.part
+            self._previous = b"" if before.loaded.rollout else before.part
         return {
-            **self._reply(changes, outcome, loaded),
-            "edition": edition.number,
-            "revision": edition.revision,
-            "replaced": sorted(silent),
+            **self._build_reply(changes, outcome, loaded),
+            "edition": snapshot.number,
+            "revision": snapshot.revision,
+            "replaced": sorted(lagging),
         }
 
-    def _adopt(self, in_force: ConfigInForce) -> None:
-        self._in_force = in_force
-        self._parts.adopt(in_force)
+    def _set_active(self, active: ActiveConfig) -> None:
+        self._active = active
+        self._deps.activate(active)
 
-    def _reply(self, changes: ConfigDiff, outcome: FileOutcome, loaded: Loaded) -> dict[str, Any]:
+    def _build_reply(
+        self, changes: ConfigDiff, outcome: FileSyncResult, loaded: LoadedConfig
+    ) -> dict[str, Any]:
         reply: dict[str, Any] = {
-            "generation": self._in_force.generation,
-            "changed": what_changed(changes, outcome),
+            "generation": self._active.generation,
+            "changed": describe_reload(changes, outcome),
             "needs_restart": changes.needs_restart,
             "refused": outcome.refused(),
             "stale": outcome.stale(),
@@ -327,67 +335,71 @@ class Reloader:
         _add_pending(reply, outcome)
         return reply
 
-    async def _foresee(
-        self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool
+    async def _dry_run(
+        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool
     ) -> dict[str, Any]:
         """Return the response that a reload would give, as far as a dry run can tell."""
-        commands = self._plan(loaded, by, force=force)
-        _, registry = try_all(self._parts.store.registry, await self._plan_room(loaded, commands))
-        outcome, after = try_all(registry, commands)
-        live = _live(loaded.config, after)  # The file's own changes are reported under `changed`.
-        return {**self._reply(changes, outcome, loaded), "live": live, "dry_run": True}
+        commands = self._plan_proposals(loaded, by, force=force)
+        _, registry = dry_run_all(
+            self._deps.store.registry, await self._plan_evictions(loaded, commands)
+        )
+        outcome, after = dry_run_all(registry, commands)
+        live = _runtime_differences(
+            loaded.config, after
+        )  # The file's own changes are reported under `changed`.
+        return {**self._build_reply(changes, outcome, loaded), "live": live, "dry_run": True}
 
     # Backend changes from the config file
 
-    def _plan(self, loaded: Loaded, by: By, *, force: bool) -> list[ApplyFile]:
-        parts = self._parts
+    def _plan_proposals(self, loaded: LoadedConfig, by: Actor, *, force: bool) -> list[ApplyFile]:
+        deps = self._deps
         if loaded.rollout is not None:
             return []  # Its backends were applied in the revision that activated the rollout.
         return plan_proposals(
-            parts.memory,
-            FileSays.of(loaded.config),
-            parts.store.registry,
+            deps.memory,
+            FileMembership.from_config(loaded.config),
+            deps.store.registry,
             by=by,
-            at=parts.wall(),
+            at=deps.wall(),
             force=force,
         )
 
-    async def _plan_room(
-        self, loaded: Loaded, commands: Sequence[ApplyFile]
+    async def _plan_evictions(
+        self, loaded: LoadedConfig, commands: Sequence[ApplyFile]
     ) -> list[RemoveUpstream]:
-        parts, own = self._parts, loaded.config.upstream
-        return await plan_room(parts.store.registry, commands, own, parts.ask)
+        deps, own = self._deps, loaded.config.upstream
+        return await plan_evictions(deps.store.registry, commands, own, deps.query_members)
 
-    async def _propose(self, by: By, *, force: bool) -> FileOutcome:
+    async def _propose(self, by: Actor, *, force: bool) -> FileSyncResult:
         """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
         outcome = await self._propose_once(by, force=force)
-        _tell(outcome)
+        _log_outcome(outcome)
         if outcome.pending:
             loop = asyncio.get_running_loop()
-            self._again = loop.create_task(self._propose_again(by, force=force))
+            self._retry_task = loop.create_task(self._retry_proposals(by, force=force))
         return outcome
 
-    async def _end_splits(self, before: Config, loaded: Loaded, by: By) -> list[str]:
-        parts, at = self._parts, self._parts.wall()
-        written = at if loaded.rollout else await asyncio.to_thread(written_at, loaded.files)
-        return await end_overtaken(parts.store, before, loaded, written, by, at)
+    async def _reset_splits(self, before: Config, loaded: LoadedConfig, by: Actor) -> list[str]:
+        deps, at = self._deps, self._deps.wall()
+        written = at if loaded.rollout else await asyncio.to_thread(latest_mtime, loaded.files)
+        return await reset_superseded_splits(deps.store, before, loaded, written, by, at)
 
-    async def _propose_again(self, by: By, *, force: bool) -> None:
+    async def _retry_proposals(self, by: Actor, *, force: bool) -> None:
         while True:
-            await asyncio.sleep(PENDING_AGAIN)
+            await asyncio.sleep(PENDING_RETRY_S)
             # Plan again: a proposal with an unknown outcome may have been committed by now.
             outcome = await self._propose_once(by, force=force)
             if not outcome.pending:
-                _tell(outcome)
+                _log_outcome(outcome)
                 log.info("pending backend changes from the config file have been processed")
                 return
 
-    async def _propose_once(self, by: By, *, force: bool) -> FileOutcome:
-        parts, loaded = self._parts, self._in_force.loaded
-        commands = self._plan(loaded, by, force=force)
-        await make_room(parts.store, await self._plan_room(loaded, commands))
-        return await propose_all(parts.store, parts.memory, commands)
+    async def _propose_once(self, by: Actor, *, force: bool) -> FileSyncResult:
+        deps, loaded = self._deps, self._active.loaded
+        commands = self._plan_proposals(loaded, by, force=force)
+        await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
+        return await propose_all(deps.store, deps.memory, commands)
 
 
 def keep_restart_keys(running: Config, wanted: Config) -> Config:
@@ -396,20 +408,20 @@ def keep_restart_keys(running: Config, wanted: Config) -> Config:
     for name, field in Config.model_fields.items():
         before, after = getattr(running, name), getattr(wanted, name)
         if isinstance(before, Section) and isinstance(after, Section):
-            kept = {key: getattr(before, key) for key in _restart_keys(type(after))}
-            update[name] = after.model_copy(update=kept)
+            retained = {key: getattr(before, key) for key in _restart_keys(type(after))}
+            update[name] = after.model_copy(update=retained)
         elif needs_restart(field):
             update[name] = before
-    group = update.get("cluster")
-    if running.cluster and isinstance(group, Group) and not (group.store or group.members):
+    cluster = update.get("cluster")
+    if running.cluster and isinstance(cluster, Cluster) and not (cluster.store or cluster.members):
         # Leaving an external store requires `members`, which changes only at a restart.
-        store = {key: getattr(running.cluster, key) for key in STORE_KEYS if not group.join}
-        update["cluster"] = group.model_copy(update=store)
-    if security_changes(running, wanted):
+        store = {key: getattr(running.cluster, key) for key in STORE_KEYS if not cluster.join}
+        update["cluster"] = cluster.model_copy(update=store)
+    if auth_restart_keys(running, wanted):
         assert running.cluster is not None
         # Never let a peer listener that others can reach run without authentication.
-        kept = {key: getattr(running.cluster, key) for key in ("tls", "secret", "secret_file")}
-        update["cluster"] = update["cluster"].model_copy(update=kept)
+        retained = {key: getattr(running.cluster, key) for key in ("tls", "secret", "secret_file")}
+        update["cluster"] = update["cluster"].model_copy(update=retained)
     return wanted.model_copy(update=update)
 
 
@@ -417,12 +429,12 @@ def _restart_keys(section: type[Section]) -> list[str]:
     return [key for key, field in section.model_fields.items() if needs_restart(field)]
 
 
-def addresses_of(config: Config) -> list[str]:
+def listener_addresses(config: Config) -> list[str]:
     """Return the config's listener addresses, without duplicates."""
     return list(dict.fromkeys(a for listener in config.listener.values() for a in listener.address))
 
 
-def what_changed(changes: ConfigDiff, outcome: FileOutcome) -> list[str]:
+def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
     """
     Describe a reload's changes, with backend changes as the registry applied them.
 
@@ -432,29 +444,31 @@ def what_changed(changes: ConfigDiff, outcome: FileOutcome) -> list[str]:
     done = {(each["upstream"], each["backend"]): each for each in outcome.changed()}
     lines = []
     for line in changes.changed:
-        about = changes.about.get(line)
+        about = changes.backend_by_line.get(line)
         if about is None or about in done or about[0] in outcome.pending:
             lines.append(line)
-    told = set(changes.about.values())
+    reported = set(changes.backend_by_line.values())
     new = {upstream for upstream, _ in done if f"upstream.{upstream} added" in changes.changed}
     lines += [
-        _in_words(each) for key, each in done.items() if key not in told and key[0] not in new
+        _format_backend_change(each)
+        for key, each in done.items()
+        if key not in reported and key[0] not in new
     ]
     return lines
 
 
-def in_one_line(changes: Sequence[str]) -> str:
+def summarize_changes(changes: Sequence[str]) -> str:
     """Join the first few changes into one line, followed by a count of the rest."""
-    more = len(changes) - CHANGES_NAMED_MAX
-    named = "; ".join(changes[:CHANGES_NAMED_MAX]) or "nothing changed"
+    more = len(changes) - CHANGES_LISTED_MAX
+    named = "; ".join(changes[:CHANGES_LISTED_MAX]) or "nothing changed"
     return named + (f"; and {more} more" if more > 0 else "")
 
 
-def _names_to_come(config: Config) -> Collection[str]:
+def _backend_addresses(config: Config) -> Collection[str]:
     return {b.address for upstream in config.upstream.values() for b in upstream.backends or ()}
 
 
-def _tell(outcome: FileOutcome) -> None:
+def _log_outcome(outcome: FileSyncResult) -> None:
     for each in outcome.refused():
         about = {"upstream": each["upstream"]}
         log.warning(
@@ -481,22 +495,22 @@ def _tell(outcome: FileOutcome) -> None:
     if outcome.pending:
         log.warning(
             "backend changes in the config file are pending for %s: %s",
-            *(", ".join(outcome.pending), outcome.why_pending),
+            *(", ".join(outcome.pending), outcome.pending_reason),
         )
 
 
-def _live(config: Config, registry: Registry) -> list[str]:
+def _runtime_differences(config: Config, registry: Registry) -> list[str]:
     """Describe how the registry's backends differ from the config, and who changed them."""
-    shown = [
-        {"name": name, "backends": list(map(whole_plain, each.backends.values()))}
+    upstreams = [
+        {"name": name, "backends": list(map(to_full_dict, each.backends.values()))}
         for name, each in registry.upstreams.items()
     ]
-    return live_differences(config, shown)
+    return find_backend_drift(config, upstreams)
 
 
-def _sync_reply(outcome: FileOutcome, *, dry_run: bool) -> dict[str, Any]:
+def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> dict[str, Any]:
     reply: dict[str, Any] = {
-        "changed": [_in_words(each) for each in outcome.changed()],
+        "changed": [_format_backend_change(each) for each in outcome.changed()],
         "refused": outcome.refused(),
         "warnings": outcome.warnings,
         "revision": max((each.revision for each in outcome.replies.values()), default=0),
@@ -506,12 +520,12 @@ def _sync_reply(outcome: FileOutcome, *, dry_run: bool) -> dict[str, Any]:
     return reply
 
 
-def _add_pending(reply: dict[str, Any], outcome: FileOutcome) -> None:
+def _add_pending(reply: dict[str, Any], outcome: FileSyncResult) -> None:
     if outcome.pending:
-        reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.why_pending}
+        reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.pending_reason}
 
 
-def _in_words(change: dict[str, Any]) -> str:
+def _format_backend_change(change: dict[str, Any]) -> str:
     """Describe a backend change in the same format as `config.diff`."""
     where = f"upstream.{change['upstream']}.backends"
     if change["what"] == "changed":

@@ -9,17 +9,23 @@ from pathlib import Path
 from typing import Final
 
 from lb.discovery.resolver import Resolver
-from lb.errors import reason_of
-from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+from lb.errors import error_reason
+from lb.storage.atomic_file import (
+    CorruptFileError,
+    Disk,
+    NotDurableError,
+    decode_checksummed,
+    encode_checksummed,
+)
 
 log = logging.getLogger(__name__)
 
 NAMES_FILE: Final = "names.json"
 NAMES_FORMAT: Final = 1
-WRITE_EVERY_S: Final = 5.0
+WRITE_INTERVAL_S: Final = 5.0
 
 
-class KeptNames:
+class AddressCache:
     """Reads and writes `names.json` in the data_dir."""
 
     def __init__(self, data_dir: str | Path) -> None:
@@ -32,26 +38,26 @@ class KeptNames:
         try:
             data = self._disk.read(self._path)
             if data is not None:
-                form, body = unseal(data)
-                if form == NAMES_FORMAT:
+                version, body = decode_checksummed(data)
+                if version == NAMES_FORMAT:
                     self._written = {str(name): list(map(str, body[name])) for name in body}
-        except (OSError, DamagedError, TypeError) as error:
-            log.warning("cannot load %s: %s", self._path, reason_of(error))
+        except (OSError, CorruptFileError, TypeError) as error:
+            log.warning("cannot load %s: %s", self._path, error_reason(error))
         return self._written
 
-    async def follow(self, resolver: Resolver) -> None:
+    async def persist_loop(self, resolver: Resolver) -> None:
         """Periodically persist the resolver's addresses if they have changed, until cancelled."""
         while True:
-            await asyncio.sleep(WRITE_EVERY_S)
-            await asyncio.to_thread(self.write, resolver.to_plain())
+            await asyncio.sleep(WRITE_INTERVAL_S)
+            await asyncio.to_thread(self.write, resolver.to_dict())
 
     def write(self, names: Mapping[str, list[str]]) -> None:
         """Write the addresses in the calling thread. Disk failures are reported elsewhere."""
         if names == self._written:
             return
         try:
-            self._disk.replace(self._path, seal(NAMES_FORMAT, names))
-        except (OSError, UnsettledError) as error:
-            log.debug("cannot write %s: %s", self._path, reason_of(error))
+            self._disk.replace(self._path, encode_checksummed(NAMES_FORMAT, names))
+        except (OSError, NotDurableError) as error:
+            log.debug("cannot write %s: %s", self._path, error_reason(error))
             return
         self._written = names

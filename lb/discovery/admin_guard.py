@@ -13,32 +13,32 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import is_not
 from typing import TYPE_CHECKING, Any, Final
 
-from lb.config.addresses import BadAddressError, backend_address, listen_address
-from lb.ipc.dial_policy import Ip, ip_of
-from lb.net.ip import client_ip
+from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.ipc.dial_policy import Ip, endpoint_ip
+from lb.net.ip import parse_client_ip
 
 if TYPE_CHECKING:
     from lb.config.schema import Config
     from lb.registry import Member
 
-News = Mapping[str, Mapping[str, Any]]  # The latest status that each other member reported.
-DISCARD: Final = 9  # Any port works, since nothing is sent.
+PeerStatuses = Mapping[str, Mapping[str, Any]]  # The latest status that each other member reported.
+DISCARD_PORT: Final = 9  # Any port works, since nothing is sent.
 
 
-def is_here(ip: Ip) -> bool:
+def is_local_ip(ip: Ip) -> bool:
     """Return whether an IP is local, that is, whether it is the source address for itself."""
     if ip.is_loopback or ip.is_unspecified:
         return True
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         try:
-            sock.connect((str(ip), DISCARD))
+            sock.connect((str(ip), DISCARD_PORT))
         except OSError:
             return False
-        return str(client_ip(sock.getsockname()[0])) == str(ip)
+        return str(parse_client_ip(sock.getsockname()[0])) == str(ip)
 
 
-class Admins:
+class AdminEndpoints:
     """
     A set of admin API endpoints, tested with `endpoint in admins`.
 
@@ -50,66 +50,73 @@ class Admins:
         self,
         listening: Iterable[str] = (),
         hosts: Iterable[str] = (),
-        here: Callable[[Ip], bool] = is_here,
+        is_local: Callable[[Ip], bool] = is_local_ip,
     ) -> None:
-        self._files: set[str] = set()
-        self._places: dict[int, set[str]] = {}  # Hosts by port; "" is the wildcard address.
+        self._socket_paths: set[str] = set()
+        self._hosts_by_port: dict[int, set[str]] = {}  # Hosts by port; "" is the wildcard address.
         self._hosts = frozenset(hosts)
-        self._here = here
+        self._is_local = is_local
         for text in listening:
-            address = listen_address(text)
+            address = parse_listen_address(text)
             if address.path:
-                self._files.add(os.path.realpath(address.path))
+                self._socket_paths.add(os.path.realpath(address.path))
             else:
-                host = "" if address.is_everywhere else address.host
-                self._places.setdefault(address.port, set()).add(host)
+                host = "" if address.is_wildcard else address.host
+                self._hosts_by_port.setdefault(address.port, set()).add(host)
 
     def __contains__(self, endpoint: object) -> bool:
         assert isinstance(endpoint, str)
-        ip = ip_of(endpoint)
+        ip = endpoint_ip(endpoint)
         if ip is None:
             path = endpoint.removeprefix("unix:")
-            return os.path.realpath(path) in self._files
-        hosts = self._places.get(int(endpoint.rpartition(":")[2]))
+            return os.path.realpath(path) in self._socket_paths
+        hosts = self._hosts_by_port.get(int(endpoint.rpartition(":")[2]))
         if hosts is None:
             return False
         if str(ip) in hosts:
             return True
         if "" in hosts:
-            return str(ip) in self._hosts or self._here(ip)
-        return ip.is_unspecified and any(client_ip(host).is_loopback for host in hosts)
+            return str(ip) in self._hosts or self._is_local(ip)
+        return ip.is_unspecified and any(parse_client_ip(host).is_loopback for host in hosts)
 
 
-class KnownAdmins:
+class AdminEndpointTracker:
     """Tracks all members' known admin endpoints. `current` is a new object after a change."""
 
-    def __init__(self, look: Callable[[], tuple[Config, News, Mapping[int, Member]]]) -> None:
-        self._look = look
-        # Cache: the raw inputs, the addresses derived from them, and the resulting `Admins`.
-        self._made: tuple[tuple[object, ...], object, Admins] = (None, None, None), None, Admins()
+    def __init__(
+        self, get_inputs: Callable[[], tuple[Config, PeerStatuses, Mapping[int, Member]]]
+    ) -> None:
+        self._get_inputs = get_inputs
+        # Cache: the raw inputs, the addresses derived from them, and the resulting
+        # `AdminEndpoints`.
+        self._cache: tuple[tuple[object, ...], object, AdminEndpoints] = (
+            (None, None, None),
+            None,
+            AdminEndpoints(),
+        )
 
-    def own(self) -> list[str]:
+    def own_addresses(self) -> list[str]:
         """Return this instance's admin addresses, as reported to the other members."""
-        admin = self._look()[0].admin
+        admin = self._get_inputs()[0].admin
         return [admin.address, *([admin.probe_address] if admin.probe_address else [])]
 
     @property
-    def current(self) -> Admins:
-        seen = _, news, members = self._look()
-        before, made_of, current = self._made
-        if any(map(is_not, seen, before)):  # The inputs are replaced, never mutated.
-            said = [each for one in news.values() for each in one.get("admins", ())]
-            listening = frozenset([*self.own(), *filter(_is_address, said)])
+    def current(self) -> AdminEndpoints:
+        inputs = _, statuses, members = self._get_inputs()
+        before, cache_key, current = self._cache
+        if any(map(is_not, inputs, before)):  # The inputs are replaced, never mutated.
+            reported = [each for one in statuses.values() for each in one.get("admins", ())]
+            listening = frozenset([*self.own_addresses(), *filter(_is_address, reported)])
             named = {each.address for each in members.values()} - {""}  # "" if standalone.
-            hosts = frozenset(backend_address(each).host for each in named)
-            if (listening, hosts) != made_of:
-                made_of, current = (listening, hosts), Admins(listening, hosts)
-            self._made = seen, made_of, current  # One assignment: admin threads also read it.
+            hosts = frozenset(parse_backend_address(each).host for each in named)
+            if (listening, hosts) != cache_key:
+                cache_key, current = (listening, hosts), AdminEndpoints(listening, hosts)
+            self._cache = inputs, cache_key, current  # One assignment: admin threads also read it.
         return current
 
 
 def _is_address(text: object) -> bool:
     try:
-        return isinstance(text, str) and bool(str(listen_address(text)))
+        return isinstance(text, str) and bool(str(parse_listen_address(text)))
     except BadAddressError:
         return False

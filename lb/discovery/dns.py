@@ -27,33 +27,37 @@ import dns.nameserver
 import dns.resolver
 
 from lb.ipc.endpoints import SRV
-from lb.net.ip import unmapped
+from lb.net.ip import unmap_ipv4
 
 log = logging.getLogger(__name__)
 
 HOSTS: Final = "/etc/hosts"
 RESOLV_CONF: Final = "/etc/resolv.conf"
 FILE_TTL_S: Final = 5.0  # TTL of results from the hosts file or getaddrinfo.
-ASK_S: Final = 2.0  # Timeout per server, before the next one is queried.
-ASK_ALL_S: Final = 5.0
-ASK_TCP_S: Final = 1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
+SERVER_TIMEOUT_S: Final = 2.0  # Timeout per server, before the next one is queried.
+QUERY_TIMEOUT_S: Final = 5.0
+TCP_TIMEOUT_S: Final = (
+    1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
+)
 TARGETS_MAX: Final = 1_000  # Maximum targets of one SRV name.
-ASKED_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
+TARGET_QUERIES_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
 QUERIES_MAX: Final = 256  # Maximum concurrent queries per record type, over all names.
 PRIORITIES_MAX: Final = 4  # SRV priorities that are tried in turn until one has an address.
 GRACE_S: Final = 0.1  # If no response arrives for this long, a lookup returns a partial result.
-LATE_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
+PARTIAL_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
 TTL_MAX: Final = 60.0  # Maximum seconds for which a response is reused.
-EARLY_S: Final = 0.5  # A response expires this much before its TTL, since timers may fire early.
+TTL_MARGIN_S: Final = (
+    0.5  # A response expires this much before its TTL, since timers may fire early.
+)
 UNUSED_S: Final = 600.0  # A cached query that is unused for this long is dropped.
-VERSIONS: Final = {"A": 4, "AAAA": 6}
+IP_VERSIONS: Final = {"A": 4, "AAAA": 6}
 NXDOMAIN: Final = "the name does not exist (NXDOMAIN)"
 EDNS: Final = 0  # The EDNS version.
 NO_EDNS: Final = -1
 DATAGRAM_BYTES: Final = 1232  # UDP payload size that avoids fragmentation.
 SHORT_ANSWER_MAX: Final = 8  # This many records fit in a datagram, whatever their names.
 DNS_PORT: Final = 53
-FAR_AWAY: Final = ("2001:4860:4860::8888", 53)  # Only tests for a route; nothing is sent.
+IPV6_TEST_ADDRESS: Final = ("2001:4860:4860::8888", 53)  # Only tests for a route; nothing is sent.
 
 Slots = defaultdict[str, asyncio.Semaphore]  # By record type.
 
@@ -72,17 +76,17 @@ class DnsAnswer:
     The result of a lookup.
 
     Attributes:
-        answers: The addresses of a host (`ip`), or the endpoints of a service (`ip:port`).
+        addresses: The addresses of a host (`ip`), or the endpoints of a service (`ip:port`).
         ttl: How long the result is valid, in seconds.
-        without: The service's targets that yielded no address.
+        unresolved: The service's targets that yielded no address.
         weights: The SRV weight of each endpoint. Empty if all records have the same weight.
         unanswered: The IP versions (4, 6) whose addresses may be missing, because a query has had
             no response yet.
     """
 
-    answers: tuple[str, ...]
+    addresses: tuple[str, ...]
     ttl: float
-    without: tuple[str, ...] = ()
+    unresolved: tuple[str, ...] = ()
     weights: Mapping[str, float] = field(default_factory=dict)
     unanswered: frozenset[int] = frozenset()
 
@@ -97,7 +101,7 @@ class _Query:
     """
 
     name: str
-    kind: str
+    rdtype: str
     task: asyncio.Task[None] | None = None
     records: Any = None
     error: Exception | None = None  # From the last attempt.
@@ -109,7 +113,7 @@ class _Query:
         return self.task is not None and not self.task.done()
 
     @property
-    def current(self) -> bool:
+    def is_current(self) -> bool:
         """Whether it has records from its latest attempt, rather than from an earlier one."""
         return self.records is not None and self.error is None and not self.running
 
@@ -123,8 +127,8 @@ class _Query:
         if self.error is not None:
             return math.inf  # A failed query is retried along with the others.
         if self.running:
-            return LATE_TTL_S
-        return min(_ttl(self.records), TTL_MAX) - int(now - self.answered_at)
+            return PARTIAL_TTL_S
+        return min(_min_ttl(self.records), TTL_MAX) - int(now - self.answered_at)
 
 
 class DnsClient:
@@ -137,19 +141,19 @@ class DnsClient:
     def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS) -> None:
         self._servers = tuple(servers)
         self._hosts = hosts
-        self._hosts_read: tuple[float, dict[str, list[str]]] = (-1.0, {})
+        self._hosts_cache: tuple[float, dict[str, list[str]]] = (-1.0, {})
         self._resolver: dns.asyncresolver.Resolver | None = None
-        self._conf_at = -1.0
+        self._conf_mtime = -1.0
         self._queries: dict[tuple[str, str], _Query] = {}
         self._running: set[asyncio.Task[None]] = set()
         self._swept_at = 0.0
-        self._slots = _slots(QUERIES_MAX)
+        self._slots = _make_semaphores(QUERIES_MAX)
 
-    def use(self, servers: Sequence[str]) -> None:
+    def set_servers(self, servers: Sequence[str]) -> None:
         """Use these DNS servers from the next lookup on."""
         if tuple(servers) != self._servers:
             self._servers = tuple(servers)
-            self._conf_at = -1.0
+            self._conf_mtime = -1.0
 
     async def close(self) -> None:
         """Cancel the queries that are still waiting for a response."""
@@ -157,40 +161,40 @@ class DnsClient:
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
 
-    async def __call__(self, question: str) -> DnsAnswer:
+    async def __call__(self, name: str) -> DnsAnswer:
         """Look up a name. Raise LookupFailedError if there is no result."""
-        if question.startswith(SRV):
-            return await self._service(question.removeprefix(SRV))
-        return await self._host(question)
+        if name.startswith(SRV):
+            return await self._resolve_srv(name.removeprefix(SRV))
+        return await self._resolve_host(name)
 
-    async def _host(self, host: str) -> DnsAnswer:
-        if listed := self._listed(host):
+    async def _resolve_host(self, host: str) -> DnsAnswer:
+        if listed := self._lookup_hosts_file(host):
             return listed
-        resolver = self._ready()
+        resolver = self._get_resolver()
         if resolver is None:
-            return await _ask_the_system(host)
-        slots = _slots(ASKED_MAX)
-        queries = [self._query(resolver, host, kind, slots) for kind in _kinds()]
-        await _wait_for(queries, lambda: any(each.current for each in queries))
-        if not any(each.current for each in queries):
-            raise _failure(queries)
-        return _addresses(queries)
+            return await _system_lookup(host)
+        slots = _make_semaphores(TARGET_QUERIES_MAX)
+        queries = [self._get_query(resolver, host, kind, slots) for kind in _address_types()]
+        await _wait_for_queries(queries, lambda: any(each.is_current for each in queries))
+        if not any(each.is_current for each in queries):
+            raise _lookup_error(queries)
+        return _merge_addresses(queries)
 
-    async def _service(self, name: str) -> DnsAnswer:
-        resolver = self._ready()
+    async def _resolve_srv(self, name: str) -> DnsAnswer:
+        resolver = self._get_resolver()
         if resolver is None:
             raise LookupFailedError(0, "no DNS server is configured for SRV lookups")
-        query = self._query(resolver, name, "SRV", _slots(1))
-        await _wait_for([query], lambda: False)
-        if not query.current:
-            raise _failure([query])
-        said, ttl = query.records, query.ttl(_now())
-        offered = [record for record in said if record.target != dns.name.root and record.port]
-        brought = _brought_along(said.response)
+        query = self._get_query(resolver, name, "SRV", _make_semaphores(1))
+        await _wait_for_queries([query], lambda: False)
+        if not query.is_current:
+            raise _lookup_error([query])
+        answer, ttl = query.records, query.ttl(_now())
+        offered = [record for record in answer if record.target != dns.name.root and record.port]
+        additional = _additional_addresses(answer.response)
         failures: list[LookupFailedError] = []
         for priority in sorted({record.priority for record in offered})[:PRIORITIES_MAX]:
             targets = [record for record in offered if record.priority == priority]
-            found = await self._targets(resolver, targets, brought)
+            found = await self._resolve_targets(resolver, targets, additional)
             if isinstance(found, DnsAnswer):
                 return replace(found, ttl=min(ttl, found.ttl))
             failures.append(found)
@@ -200,51 +204,55 @@ class DnsClient:
             else NoSuchNameError(0, "the SRV record marks the service as unavailable")
         )
 
-    async def _targets(
+    async def _resolve_targets(
         self,
         resolver: dns.asyncresolver.Resolver,
         records: Sequence[Any],
-        brought: Mapping[str, DnsAnswer],
+        additional: Mapping[str, DnsAnswer],
     ) -> DnsAnswer | LookupFailedError:
         """Return the endpoints of the SRV records of one priority, or the error if none."""
-        without = [_target(record) for record in records[TARGETS_MAX:]]
+        unresolved = [_srv_target(record) for record in records[TARGETS_MAX:]]
         records = records[:TARGETS_MAX]
-        kinds, slots = _kinds(), _slots(ASKED_MAX)
+        rdtypes, slots = _address_types(), _make_semaphores(TARGET_QUERIES_MAX)
         hosts: dict[str, DnsAnswer] = {}
-        asked: dict[str, list[_Query]] = {}
-        for host in map(_target, records):
-            if known := brought.get(f"{host}.") or self._listed(host):
+        host_queries: dict[str, list[_Query]] = {}
+        for host in map(_srv_target, records):
+            if known := additional.get(f"{host}.") or self._lookup_hosts_file(host):
                 hosts[host] = known
             else:
-                asked[host] = [self._query(resolver, host, kind, slots) for kind in kinds]
-        queries = [query for each in asked.values() for query in each]
-        await _wait_for(queries, lambda: bool(hosts) or any(each.records for each in queries))
+                host_queries[host] = [
+                    self._get_query(resolver, host, kind, slots) for kind in rdtypes
+                ]
+        queries = [query for each in host_queries.values() for query in each]
+        await _wait_for_queries(
+            queries, lambda: bool(hosts) or any(each.records for each in queries)
+        )
         if not hosts and not any(each.records for each in queries):
-            return _failure(queries)
-        hosts |= {host: _addresses(each) for host, each in asked.items()}
+            return _lookup_error(queries)
+        hosts |= {host: _merge_addresses(each) for host, each in host_queries.items()}
         weights: dict[str, float] = {}
         for record in records:
-            host = _target(record)
-            if ips := hosts[host].answers:
+            host = _srv_target(record)
+            if ips := hosts[host].addresses:
                 # RFC 2782: next to positive weights, weight 0 gets a very small share.
                 share = max(record.weight, 0.1) / len(ips)
-                weights |= {f"{in_brackets(ip)}:{record.port}": share for ip in ips}
-            elif any(each.error is not None for each in asked[host]):
-                without.append(host)
+                weights |= {f"{bracket_ipv6(ip)}:{record.port}": share for ip in ips}
+            elif any(each.error is not None for each in host_queries[host]):
+                unresolved.append(host)
         return DnsAnswer(
             tuple(sorted(weights)),
             min(each.ttl for each in hosts.values()),
-            tuple(without),
+            tuple(unresolved),
             weights if len({record.weight for record in records}) > 1 else {},
             # Only until the first failure, or one dead target would keep removed ones in use.
-            frozenset(VERSIONS[q.kind] for q in queries if q.unanswered and q.error is None),
+            frozenset(IP_VERSIONS[q.rdtype] for q in queries if q.unanswered and q.error is None),
         )
 
-    def _listed(self, host: str) -> DnsAnswer | None:
-        listed = self._in_hosts_file().get(host.rstrip("."))
+    def _lookup_hosts_file(self, host: str) -> DnsAnswer | None:
+        listed = self._load_hosts_file().get(host.rstrip("."))
         return DnsAnswer(tuple(listed), FILE_TTL_S) if listed else None
 
-    def _query(
+    def _get_query(
         self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
     ) -> _Query:
         """Return a query, starting it unless it is running or its last response is still valid."""
@@ -255,27 +263,33 @@ class DnsClient:
             self._queries = {key: each for key, each in known if now - each.used_at < UNUSED_S}
         query = self._queries.setdefault((name, kind), _Query(name, kind))
         query.used_at = now
-        expired = not query.current or (
-            now - query.answered_at > min(_ttl(query.records), TTL_MAX) - EARLY_S
+        expired = not query.is_current or (
+            now - query.answered_at > min(_min_ttl(query.records), TTL_MAX) - TTL_MARGIN_S
         )
         if expired and not query.running:
-            query.task = asyncio.get_running_loop().create_task(self._run(resolver, query, slots))
+            query.task = asyncio.get_running_loop().create_task(
+                self._run_query(resolver, query, slots)
+            )
             self._running.add(query.task)
             query.task.add_done_callback(self._running.discard)
         return query
 
-    async def _run(self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots) -> None:
+    async def _run_query(
+        self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots
+    ) -> None:
         try:
-            async with slots[query.kind], self._slots[query.kind]:
-                query.records = await self._ask(resolver, query.name, query.kind)
-        except Exception as error:  # `_wait_for` re-raises unexpected errors.
+            async with slots[query.rdtype], self._slots[query.rdtype]:
+                query.records = await self._fetch_records(resolver, query.name, query.rdtype)
+        except Exception as error:  # `_wait_for_queries` re-raises unexpected errors.
             query.error = error
             if isinstance(error, NoSuchNameError):
                 query.records = None
         else:
             query.error, query.answered_at = None, _now()
 
-    async def _ask(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> Any:
+    async def _fetch_records(
+        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str
+    ) -> Any:
         """
         Return all records of one type for a name.
 
@@ -283,17 +297,17 @@ class DnsClient:
         may be truncated is therefore requested again over TCP. If that fails, the UDP response is
         used.
         """
-        said = await self._ask_once(resolver, name, kind)
-        if len(said) > SHORT_ANSWER_MAX:
+        answer = await self._send_query(resolver, name, kind)
+        if len(answer) > SHORT_ANSWER_MAX:
             with suppress(LookupFailedError):
-                return await self._ask_once(resolver, name, kind, tcp=True)
-        return said
+                return await self._send_query(resolver, name, kind, tcp=True)
+        return answer
 
-    async def _ask_once(
+    async def _send_query(
         self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, *, tcp: bool = False
     ) -> Any:
         edns = resolver.edns  # A concurrent query may disable EDNS while this one is in flight.
-        seconds = ASK_TCP_S if tcp else None
+        seconds = TCP_TIMEOUT_S if tcp else None
         try:
             return await resolver.resolve(
                 name, kind, search=not self._servers, tcp=tcp, lifetime=seconds
@@ -305,20 +319,20 @@ class DnsClient:
         except dns.exception.Timeout:
             raise LookupFailedError(0, "the DNS query timed out") from None
         except dns.resolver.NoNameservers as error:
-            codes = _faults(error.kwargs.get("errors", ()))
+            codes = _format_server_errors(error.kwargs.get("errors", ()))
             if "FORMERR" in codes and edns == EDNS:  # The servers do not support EDNS.
                 resolver.use_edns(NO_EDNS)
-                return await self._ask_once(resolver, name, kind, tcp=tcp)
+                return await self._send_query(resolver, name, kind, tcp=tcp)
             raise LookupFailedError(0, f"all DNS servers failed: {codes}") from None
         except (dns.exception.DNSException, OSError) as error:
             raise LookupFailedError(0, str(error) or type(error).__name__) from None
 
-    def _ready(self) -> dns.asyncresolver.Resolver | None:
+    def _get_resolver(self) -> dns.asyncresolver.Resolver | None:
         """Return the resolver, rebuilt if the servers changed. None means there are no servers."""
-        conf_at = 0.0 if self._servers else _changed_at(RESOLV_CONF)
-        if conf_at == self._conf_at:
+        conf_at = 0.0 if self._servers else _mtime(RESOLV_CONF)
+        if conf_at == self._conf_mtime:
             return self._resolver
-        self._conf_at = conf_at
+        self._conf_mtime = conf_at
         self._queries = {}  # Discard the responses of the previous servers.
         try:
             resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
@@ -329,34 +343,34 @@ class DnsClient:
             self._resolver = None
             return None
         if self._servers:
-            resolver.nameservers = [_server(each) for each in self._servers]
-        resolver.timeout, resolver.lifetime = ASK_S, ASK_ALL_S
+            resolver.nameservers = [_parse_nameserver(each) for each in self._servers]
+        resolver.timeout, resolver.lifetime = SERVER_TIMEOUT_S, QUERY_TIMEOUT_S
         # Otherwise Consul returns 3 random records.
         resolver.use_edns(EDNS, payload=DATAGRAM_BYTES)
         self._resolver = resolver if resolver.nameservers else None
         return self._resolver
 
-    def _in_hosts_file(self) -> dict[str, list[str]]:
-        changed_at = _changed_at(self._hosts)
-        if changed_at != self._hosts_read[0]:
+    def _load_hosts_file(self) -> dict[str, list[str]]:
+        changed_at = _mtime(self._hosts)
+        if changed_at != self._hosts_cache[0]:
             listed: dict[str, list[str]] = {}
             try:
                 with open(self._hosts, encoding="utf-8", errors="replace") as lines:
-                    for ip, names in _host_lines(lines):
+                    for ip, names in _parse_hosts(lines):
                         for name in names:
                             listed.setdefault(name, []).append(ip)
             except OSError:
                 listed = {}
             listed.setdefault("localhost", ["127.0.0.1"])
-            self._hosts_read = (changed_at, listed)
-        return self._hosts_read[1]
+            self._hosts_cache = (changed_at, listed)
+        return self._hosts_cache[1]
 
 
-def _kinds() -> tuple[str, ...]:
+def _address_types() -> tuple[str, ...]:
     return ("A", "AAAA") if _has_ipv6() else ("A",)
 
 
-def _target(record: Any) -> str:
+def _srv_target(record: Any) -> str:
     return str(record.target).rstrip(".").lower()
 
 
@@ -364,12 +378,12 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _slots(count: int) -> Slots:
+def _make_semaphores(count: int) -> Slots:
     """Return a semaphore per record type, so that an unresponsive type blocks no other."""
     return defaultdict(lambda: asyncio.Semaphore(count))
 
 
-async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> None:
+async def _wait_for_queries(queries: Sequence[_Query], usable: Callable[[], bool]) -> None:
     """Wait until all queries finish, or until the result is `usable` and the rest stall."""
     running = {each.task for each in queries if each.task is not None and each.running}
     while running:
@@ -381,19 +395,21 @@ async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> No
             raise each.error
 
 
-def _addresses(queries: Sequence[_Query]) -> DnsAnswer:
+def _merge_addresses(queries: Sequence[_Query]) -> DnsAnswer:
     """Combine one host's A and AAAA queries into a result, which may be empty."""
     # Sort, because servers rotate their records and each rotation would cause a config snapshot.
     ips = (ip for each in queries for ip in sorted(one.address for one in each.records or ()))
-    unanswered = frozenset(VERSIONS[each.kind] for each in queries if each.unanswered)
+    unanswered = frozenset(IP_VERSIONS[each.rdtype] for each in queries if each.unanswered)
     return DnsAnswer(tuple(ips), min(each.ttl(_now()) for each in queries), unanswered=unanswered)
 
 
-def _failure(queries: Sequence[_Query]) -> LookupFailedError:
+def _lookup_error(queries: Sequence[_Query]) -> LookupFailedError:
     """Return the error for queries without current records; NoSuchNameError only if certain."""
     # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
     errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
-    gone = {each.name for each, error in errors if each.kind == "A" and error.strerror == NXDOMAIN}
+    gone = {
+        each.name for each, error in errors if each.rdtype == "A" and error.strerror == NXDOMAIN
+    }
     for each, error in errors:
         if not isinstance(error, NoSuchNameError) and each.name not in gone:
             return LookupFailedError(0, error.strerror)
@@ -402,25 +418,25 @@ def _failure(queries: Sequence[_Query]) -> LookupFailedError:
     return NoSuchNameError(0, errors[0][1].strerror)
 
 
-def _ttl(said: Any) -> float:
+def _min_ttl(answer: Any) -> float:
     """Return a response's TTL in seconds: the minimum along its CNAME chain."""
-    return float(said.chaining_result.minimum_ttl)
+    return float(answer.chaining_result.minimum_ttl)
 
 
-def _brought_along(response: dns.message.Message) -> dict[str, DnsAnswer]:
+def _additional_addresses(response: dns.message.Message) -> dict[str, DnsAnswer]:
     """Return the addresses in the additional section, which saves one query per SRV target."""
-    kinds = _kinds()
+    rdtypes = _address_types()
     found: dict[str, DnsAnswer] = {}
     for each in response.additional:
-        if each.rdtype.name in kinds:
+        if each.rdtype.name in rdtypes:
             name = each.name.to_text().lower()
             before = found.get(name, DnsAnswer((), math.inf))
-            ips = (*before.answers, *sorted(record.address for record in each))
+            ips = (*before.addresses, *sorted(record.address for record in each))
             found[name] = DnsAnswer(ips, min(before.ttl, float(each.ttl)))
     return found
 
 
-def _faults(errors: Iterable[Any]) -> str:
+def _format_server_errors(errors: Iterable[Any]) -> str:
     """Describe each server's error response, or why it did not respond."""
     return ", ".join(
         sorted(
@@ -433,31 +449,31 @@ def _faults(errors: Iterable[Any]) -> str:
     )  # fmt: skip
 
 
-def in_brackets(ip: str) -> str:
+def bracket_ipv6(ip: str) -> str:
     """Format an IP address for use before a port: IPv6 addresses get brackets."""
     return f"[{ip}]" if ":" in ip else ip
 
 
-def _host_lines(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
+def _parse_hosts(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
     for line in lines:
         ip, *names = line.partition("#")[0].split() or [""]
         try:
-            yield str(unmapped(ipaddress.ip_address(ip))), [name.lower() for name in names]
+            yield str(unmap_ipv4(ipaddress.ip_address(ip))), [name.lower() for name in names]
         except ValueError:
             continue  # An empty or invalid line, which the system resolver also skips.
 
 
-def _server(text: str) -> dns.nameserver.Nameserver:
-    host, mark, port = text.rpartition(":")
-    if not mark or (text.count(":") > 1 and not text.startswith("[")):
+def _parse_nameserver(text: str) -> dns.nameserver.Nameserver:
+    host, colon, port = text.rpartition(":")
+    if not colon or (text.count(":") > 1 and not text.startswith("[")):
         host, port = text, str(DNS_PORT)
     return dns.nameserver.Do53Nameserver(host.strip("[]"), int(port))
 
 
-async def _ask_the_system(host: str) -> DnsAnswer:
+async def _system_lookup(host: str) -> DnsAnswer:
     loop = asyncio.get_running_loop()
     try:
-        said = await loop.getaddrinfo(
+        answer = await loop.getaddrinfo(
             host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
         )
     except socket.gaierror as error:
@@ -465,20 +481,20 @@ async def _ask_the_system(host: str) -> DnsAnswer:
         raise kind(0, error.strerror or str(error)) from None
     except UnicodeError as error:  # A label that is not valid in DNS.
         raise NoSuchNameError(0, str(error)) from None
-    return DnsAnswer(tuple(str(where[0]) for *_, where in said), FILE_TTL_S)
+    return DnsAnswer(tuple(str(where[0]) for *_, where in answer), FILE_TTL_S)
 
 
 def _has_ipv6() -> bool:
     """Return whether this machine has a route to the IPv6 internet."""
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
-            sock.connect(FAR_AWAY)
+            sock.connect(IPV6_TEST_ADDRESS)
     except OSError:
         return False
     return True
 
 
-def _changed_at(path: str) -> float:
+def _mtime(path: str) -> float:
     try:
         return os.stat(path).st_mtime
     except OSError:

@@ -30,37 +30,39 @@ from lb.discovery.dns import (
     DnsAnswer,
     LookupFailedError,
     NoSuchNameError,
-    in_brackets,
+    bracket_ipv6,
 )
 from lb.errors import OperatorError
-from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, addresses_of, is_name
+from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, backend_addresses, needs_resolving
 from lb.model import HTTPS
-from lb.net.ip import unmapped
+from lb.net.ip import unmap_ipv4
 from lb.registry import Registry
 
 log = logging.getLogger(__name__)
 
 TTL_MIN = 1.0
-FIRST_S = 60.0  # Maximum seconds after startup that a never-resolved name delays readiness.
-RETRY = 5.0  # Minimum seconds from a failed lookup to the next attempt.
-GONE_ANSWERS = 3  # Addresses are discarded after this many consecutive "no such name" results,
-GONE_AFTER = 3 * TTL_MAX  # if those span at least this many seconds.
+STARTUP_WAIT_S = 60.0  # Maximum seconds after startup that a never-resolved name delays readiness.
+RETRY_S = 5.0  # Minimum seconds from a failed lookup to the next attempt.
+NXDOMAIN_COUNT = 3  # Addresses are discarded after this many consecutive "no such name" results,
+NXDOMAIN_SPAN_S = 3 * TTL_MAX  # if those span at least this many seconds.
 LOOKUPS_MAX = 64  # Maximum concurrent lookups.
 ADDRESSES_MAX = 1_000  # Per name. Further addresses are ignored and reported in the status.
-NAMED_MAX = 5  # Maximum ignored addresses listed in that report.
+LISTED_MAX = 5  # Maximum ignored addresses listed in that report.
 # Pause between notifications, as a multiple of the last one's duration. Thousands of results arrive
 # at startup.
-PAUSE_COSTS = 3.0
+PAUSE_FACTOR = 3.0
 
 Lookup = Callable[[str], Awaitable[DnsAnswer]]  # Takes a hostname or a `srv://` address.
-Follow = Callable[[str], AsyncGenerator[DnsAnswer]]  # Takes a `kubernetes://` address.
+WatchService = Callable[[str], AsyncGenerator[DnsAnswer]]  # Takes a `kubernetes://` address.
 
 
-def names_of(config: Config, registry: Registry) -> set[str]:
+def names_to_resolve(config: Config, registry: Registry) -> set[str]:
     """Return the backend addresses that need to be resolved."""
     found: set[str] = set()
     for name, upstream in config.upstream.items():
-        found.update(filter(is_name, addresses_of(upstream, registry.upstreams.get(name))))
+        found.update(
+            filter(needs_resolving, backend_addresses(upstream, registry.upstreams.get(name)))
+        )
     return found
 
 
@@ -75,33 +77,33 @@ class Resolver:
         self,
         on_change: Callable[[], None],
         lookup: Lookup,
-        follow: Follow | None = None,
-        retry: float = RETRY,
+        watch_service: WatchService | None = None,
+        retry: float = RETRY_S,
     ) -> None:
         self._on_change = on_change
         self._lookup = lookup
-        self._follow_service = follow
+        self._watch_service = watch_service
         self._retry = retry
         self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time()
+        self._started_at = self._loop.time()
         self._slots = asyncio.Semaphore(LOOKUPS_MAX)
         self._rng = Random()
         self._wanted: frozenset[str] = frozenset()
-        self._held: frozenset[str] = frozenset()
-        self._answers: dict[str, tuple[str, ...]] = {}
+        self._extra: frozenset[str] = frozenset()
+        self._addresses: dict[str, tuple[str, ...]] = {}
         self._restored: dict[str, tuple[str, ...]] = {}
         # By host: restored addresses of an IP version for which DNS has not responded since.
         self._unconfirmed: dict[str, tuple[str, ...]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._cancelled: set[asyncio.Task[None]] = set()
         self._untried: set[str] = set()
         self._all_tried = asyncio.Event()
-        self._telling: asyncio.TimerHandle | None = None
-        self._tell_at = 0.0  # Earliest time of the next notification (loop clock).
+        self._notify_timer: asyncio.TimerHandle | None = None
+        self._notify_at = 0.0  # Earliest time of the next notification (loop clock).
         self._resolved: dict[str, tuple[str, ...]] = {}
         self._weights: dict[str, Mapping[str, float]] = {}
         # By host: the number of consecutive "no such name" results, and the time of the first.
-        self._gone: dict[str, tuple[int, float]] = {}
+        self._nxdomain: dict[str, tuple[int, float]] = {}
         self._unused: dict[str, str] = {}  # By host: a message listing the ignored addresses.
         self.errors: dict[str, str] = {}  # By host: why the last lookup failed.
 
@@ -115,46 +117,46 @@ class Resolver:
         """The SRV weights of each address's endpoints. See `DnsAnswer`."""
         return self._weights
 
-    def trouble(self, address: str) -> str | None:
+    def lookup_problem(self, address: str) -> str | None:
         """Return why a backend's addresses are missing, stale or incomplete, or None."""
-        if not is_name(address):
+        if not needs_resolving(address):
             return None
-        host = _host(address)
+        host = _lookup_name(address)
         return self.errors.get(host) or self._unused.get(host)
 
-    def unanswered(self) -> str:
-        """Return a name whose lookups have all failed, or "". Always "" after `FIRST_S`."""
-        if self._loop.time() - self._began >= FIRST_S:
+    def first_unresolved(self) -> str:
+        """Return a name whose lookups have all failed, or "". Always "" after `STARTUP_WAIT_S`."""
+        if self._loop.time() - self._started_at >= STARTUP_WAIT_S:
             return ""
-        silent = self.errors.keys() - self._answers.keys() - self._gone.keys()
+        silent = self.errors.keys() - self._addresses.keys() - self._nxdomain.keys()
         return min(silent, default="")
 
-    def to_plain(self) -> dict[str, list[str]]:
+    def to_dict(self) -> dict[str, list[str]]:
         """Return the last good addresses for the next controller, as JSON data."""
-        return {host: list(answer) for host, answer in self._answers.items()}
+        return {host: list(answer) for host, answer in self._addresses.items()}
 
-    def restore(self, plain: Mapping[str, Sequence[str]]) -> None:
+    def restore(self, data: Mapping[str, Sequence[str]]) -> None:
         """Restore the previous resolver's addresses, so that they survive a DNS outage."""
-        self._restored = {host: tuple(answer) for host, answer in plain.items()}
+        self._restored = {host: tuple(answer) for host, answer in data.items()}
 
     def watch(self, addresses: Iterable[str]) -> None:
         """Resolve exactly these addresses."""
         self._wanted = frozenset(addresses)
-        self._follow()
+        self._sync_tasks()
 
     @contextmanager
-    def holding(self, addresses: Iterable[str]) -> Iterator[None]:
+    def also_resolving(self, addresses: Iterable[str]) -> Iterator[None]:
         """Also resolve these addresses within the block, so new backends are usable right away."""
-        assert not self._held, "internal error: two reloads are resolving names concurrently"
-        self._held = frozenset(filter(is_name, addresses))
-        self._follow()
+        assert not self._extra, "internal error: two reloads are resolving names concurrently"
+        self._extra = frozenset(filter(needs_resolving, addresses))
+        self._sync_tasks()
         try:
             yield
         finally:
-            self._held = frozenset()
-            self._follow()
+            self._extra = frozenset()
+            self._sync_tasks()
 
-    async def first_answers(self, seconds: float) -> bool:
+    async def wait_first_lookups(self, seconds: float) -> bool:
         """Wait until every name's first lookup has succeeded or failed. False on timeout."""
         try:
             async with asyncio.timeout(seconds):
@@ -165,29 +167,29 @@ class Resolver:
 
     async def close(self) -> None:
         """Stop resolving. In-flight DNS queries are not awaited."""
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._notify_timer is not None:
+            self._notify_timer.cancel()
         for host in list(self._tasks):
-            self._forget(host)
-        await asyncio.gather(*self._leaving, return_exceptions=True)
+            self._remove_host(host)
+        await asyncio.gather(*self._cancelled, return_exceptions=True)
 
-    def _follow(self) -> None:
-        hosts = {_host(address) for address in self._wanted | self._held}
+    def _sync_tasks(self) -> None:
+        hosts = {_lookup_name(address) for address in self._wanted | self._extra}
         for host in self._tasks.keys() - hosts:
-            self._forget(host)
+            self._remove_host(host)
         for host in sorted(hosts - self._tasks.keys()):
             self._untried.add(host)
             if (answer := self._restored.pop(host, None)) is not None:
-                self._answers[host] = self._unconfirmed[host] = answer
-            self._begin(host)
-        self._note_tried()
-        self._show()
+                self._addresses[host] = self._unconfirmed[host] = answer
+            self._start_lookup(host)
+        self._update_all_tried()
+        self._publish()
 
-    def _begin(self, host: str) -> None:
-        task = self._tasks[host] = self._loop.create_task(self._ask_for_ever(host))
-        task.add_done_callback(lambda task: self._ended(host, task))
+    def _start_lookup(self, host: str) -> None:
+        task = self._tasks[host] = self._loop.create_task(self._lookup_loop(host))
+        task.add_done_callback(lambda task: self._on_task_done(host, task))
 
-    def _ended(self, host: str, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, host: str, task: asyncio.Task[None]) -> None:
         """Report a crashed lookup task and restart it, or the stale name would look healthy."""
         if task.cancelled() or self._tasks.get(host) is not task:
             return
@@ -196,137 +198,137 @@ class Resolver:
         self._loop.call_exception_handler(
             {"message": f"the lookups of {host} failed; this is a bug", "exception": bug}
         )
-        self._note_failure(host, LookupFailedError(0, f"{type(bug).__name__}: {bug}"))
-        self._show_tried(host)
-        self._loop.call_later(self._retry, self._begin_again, host, task)
+        self._record_failure(host, LookupFailedError(0, f"{type(bug).__name__}: {bug}"))
+        self._schedule_notify(host)
+        self._loop.call_later(self._retry, self._restart_lookup, host, task)
 
-    def _begin_again(self, host: str, ended: asyncio.Task[None]) -> None:
+    def _restart_lookup(self, host: str, ended: asyncio.Task[None]) -> None:
         if self._tasks.get(host) is ended:  # Otherwise the name was removed in the meantime.
-            self._begin(host)
+            self._start_lookup(host)
 
-    def _forget(self, host: str) -> None:
+    def _remove_host(self, host: str) -> None:
         task = self._tasks.pop(host)
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+        self._cancelled.add(task)
+        task.add_done_callback(self._cancelled.discard)
         task.cancel()
-        self._answers.pop(host, None)
+        self._addresses.pop(host, None)
         self._unconfirmed.pop(host, None)
-        self._gone.pop(host, None)
+        self._nxdomain.pop(host, None)
         self.errors.pop(host, None)
         self._unused.pop(host, None)
         self._untried.discard(host)
         self._weights.pop(host, None)
 
-    async def _ask_for_ever(self, host: str) -> None:
+    async def _lookup_loop(self, host: str) -> None:
         while True:
             try:
-                async with aclosing(self._answers_of(host)) as answers:
+                async with aclosing(self._result_stream(host)) as answers:
                     async for found in answers:
-                        self._note_answer(host, found)
-                        self._show_tried(host)
+                        self._record_answer(host, found)
+                        self._schedule_notify(host)
             except LookupFailedError as error:
-                self._note_failure(host, error)
-                self._show_tried(host)
+                self._record_failure(host, error)
+                self._schedule_notify(host)
             # Add jitter, so that instances do not retry in lockstep when the server recovers.
             await asyncio.sleep(self._retry * self._rng.uniform(1.0, 2.0))
 
-    def _answers_of(self, host: str) -> AsyncGenerator[DnsAnswer]:
-        if self._follow_service is not None and _is_followed(host):
-            return self._follow_service(host)
-        return self._ask_again_and_again(host)
+    def _result_stream(self, host: str) -> AsyncGenerator[DnsAnswer]:
+        if self._watch_service is not None and _is_watched(host):
+            return self._watch_service(host)
+        return self._poll_dns(host)
 
-    async def _ask_again_and_again(self, host: str) -> AsyncGenerator[DnsAnswer]:
+    async def _poll_dns(self, host: str) -> AsyncGenerator[DnsAnswer]:
         while True:
             async with self._slots:
                 found = await self._lookup(host)
             yield found
             await asyncio.sleep(min(max(found.ttl, TTL_MIN), TTL_MAX))
 
-    def _note_answer(self, host: str, found: DnsAnswer) -> None:
+    def _record_answer(self, host: str, found: DnsAnswer) -> None:
         if self.errors.pop(host, None) is not None:
             log.info("%s resolves again", host)
-        kept = tuple(
+        retained = tuple(
             each
             for each in self._unconfirmed.pop(host, ())
             # Weights are not restored, so those endpoints would have none.
             if (6 if each.startswith("[") else 4) in found.unanswered and not found.weights
         )
-        if kept:
-            self._unconfirmed[host] = kept
-        self._answers[host], unused = _tidy(host, (*found.answers, *kept))
-        self._note_unused(host, (*found.without, *unused))
+        if retained:
+            self._unconfirmed[host] = retained
+        self._addresses[host], unused = _normalize_addresses(host, (*found.addresses, *retained))
+        self._record_unused(host, (*found.unresolved, *unused))
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
-            self._resolved = {}  # Force `_show` to notify, even if the addresses are unchanged.
-        self._gone.pop(host, None)
+            self._resolved = {}  # Force `_publish` to notify, even if the addresses are unchanged.
+        self._nxdomain.pop(host, None)
 
-    def _show_tried(self, host: str) -> None:
+    def _schedule_notify(self, host: str) -> None:
         """Schedule a notification for a finished lookup, batched with others that finish soon."""
         self._untried.discard(host)
-        if self._telling is None:
-            at = max(self._tell_at, self._loop.time())
-            self._telling = self._loop.call_at(at, self._tell)
+        if self._notify_timer is None:
+            at = max(self._notify_at, self._loop.time())
+            self._notify_timer = self._loop.call_at(at, self._notify)
 
-    def _tell(self) -> None:
-        self._telling = None
-        began = self._loop.time()
-        self._note_tried()
-        self._show()
+    def _notify(self) -> None:
+        self._notify_timer = None
+        start = self._loop.time()
+        self._update_all_tried()
+        self._publish()
         done = self._loop.time()
-        self._tell_at = done + PAUSE_COSTS * (done - began)
+        self._notify_at = done + PAUSE_FACTOR * (done - start)
 
-    def _note_unused(self, host: str, unused: Sequence[str]) -> None:
+    def _record_unused(self, host: str, unused: Sequence[str]) -> None:
         before = self._unused.pop(host, "")
         if unused:
-            more = len(unused) - NAMED_MAX
-            words = ", ".join(unused[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
-            self._unused[host] = f"not used: {words}"
+            more = len(unused) - LISTED_MAX
+            listed = ", ".join(unused[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
+            self._unused[host] = f"not used: {listed}"
             if not before:
                 log.warning("some addresses of %s are %s", host, self._unused[host])
 
-    def _note_failure(self, host: str, error: LookupFailedError) -> None:
+    def _record_failure(self, host: str, error: LookupFailedError) -> None:
         reason = error.strerror or str(error)
-        over = False
+        expired = False
         if isinstance(error, NoSuchNameError):
             now = self._loop.time()
-            times, since = self._gone.get(host, (0, now))
-            self._gone[host] = times + 1, since
-            over = times + 1 >= GONE_ANSWERS and now - since >= GONE_AFTER
+            times, since = self._nxdomain.get(host, (0, now))
+            self._nxdomain[host] = times + 1, since
+            expired = times + 1 >= NXDOMAIN_COUNT and now - since >= NXDOMAIN_SPAN_S
         else:
-            self._gone.pop(host, None)
-        if over and self._answers.pop(host, ()):
+            self._nxdomain.pop(host, None)
+        if expired and self._addresses.pop(host, ()):
             self._unconfirmed.pop(host, None)
             log.warning("%s: discarding its last known addresses: %s", host, reason)
         elif self.errors.get(host) != reason:
-            kept = (
+            retained = (
                 "keeping its last known addresses"
-                if self._answers.get(host)
+                if self._addresses.get(host)
                 else "it has no address"
             )
-            log.warning("%s cannot be resolved: %s; %s", host, reason, kept)
+            log.warning("%s cannot be resolved: %s; %s", host, reason, retained)
         self.errors[host] = reason
 
-    def _note_tried(self) -> None:
+    def _update_all_tried(self) -> None:
         if self._untried:
             self._all_tried.clear()
         else:
             self._all_tried.set()
 
-    def _show(self) -> None:
+    def _publish(self) -> None:
         resolved = {}
-        for address in sorted(self._wanted | self._held):
+        for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
             port = "" if _is_service(address) else f":{address.rpartition(':')[2]}"
-            if answer := self._answers.get(_host(address)):
+            if answer := self._addresses.get(_lookup_name(address)):
                 resolved[address] = tuple(f"{scheme}{each}{port}" for each in answer)
         if resolved != self._resolved:
             self._resolved = resolved
             self._on_change()
 
 
-def _host(address: str) -> str:
+def _lookup_name(address: str) -> str:
     """Return the name to look up: the hostname, or the whole address of a service."""
-    if not is_name(address):
+    if not needs_resolving(address):
         raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
     if _is_service(address):
         return address
@@ -338,12 +340,14 @@ def _is_service(address: str) -> bool:
     return address.startswith((SRV, KUBERNETES))
 
 
-def _is_followed(host: str) -> bool:
+def _is_watched(host: str) -> bool:
     """Return whether the source pushes changes, so that it need not be polled."""
     return host.startswith(KUBERNETES)
 
 
-def _tidy(host: str, answer: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _normalize_addresses(
+    host: str, answer: Iterable[str]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """
     Normalise and sort addresses, so that equivalent results compare equal.
 
@@ -351,12 +355,14 @@ def _tidy(host: str, answer: Iterable[str]) -> tuple[tuple[str, ...], tuple[str,
     """
     # Skip scoped addresses (fe80::1%eth0): they are valid on one link only, which Accord does not
     # support.
-    found = {_parts(text, ported=_is_service(host)) for text in answer if "%" not in text}
+    found = {_split_ip_port(text, has_port=_is_service(host)) for text in answer if "%" not in text}
     ordered = sorted(found, key=lambda each: (each[0].version, int(each[0]), each[1]))
-    written = tuple(in_brackets(str(ip)) + port for ip, port in ordered)
+    written = tuple(bracket_ipv6(str(ip)) + port for ip, port in ordered)
     return written[:ADDRESSES_MAX], written[ADDRESSES_MAX:]
 
 
-def _parts(text: str, *, ported: bool) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
-    host, mark, port = text.rpartition(":") if ported else (text, "", "")
-    return unmapped(ipaddress.ip_address(host.strip("[]"))), mark + port
+def _split_ip_port(
+    text: str, *, has_port: bool
+) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
+    host, colon, port = text.rpartition(":") if has_port else (text, "", "")
+    return unmap_ipv4(ipaddress.ip_address(host.strip("[]"))), colon + port

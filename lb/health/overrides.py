@@ -13,19 +13,19 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from lb.ipc.config_snapshot import Sources
-from lb.ipc.endpoints import backends_of, endpoint_ids_of
+from lb.ipc.config_snapshot import SnapshotInputs
+from lb.ipc.endpoints import backend_rows, endpoint_ids_of
 from lb.model import Health
 
 log = logging.getLogger(__name__)
 
 UP, DOWN, AUTO = "up", "down", "auto"
-WORDS: Final = (UP, DOWN, AUTO)
+FORCE_VALUES: Final = (UP, DOWN, AUTO)
 
 Forced = Mapping[str, Mapping[str, str]]  # Upstream -> backend key -> UP or DOWN.
 
 
-class Overrides:
+class BackendOverrides:
     """Maintains `forced`, and calls `on_change` whenever it is replaced by a new mapping."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
@@ -34,7 +34,7 @@ class Overrides:
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
         """Force a backend `up` or `down`, or clear the override with `auto`. `why` is logged."""
-        assert to in WORDS, "internal error: unknown health override value"
+        assert to in FORCE_VALUES, "internal error: unknown health override value"
         of_upstream = dict(self.forced.get(upstream, {}))
         before = of_upstream.pop(key, AUTO)
         if to == before:
@@ -45,18 +45,18 @@ class Overrides:
         if of_upstream:
             forced[upstream] = of_upstream
         self.forced = forced
-        words = f"forced {to} on this instance only"
+        message = f"forced {to} on this instance only"
         if to == AUTO:
-            words = f"no longer forced {before} and follows the cluster state again"
-        about = {"upstream": upstream, "backend": key}
-        log.warning("%s/%s is %s%s", upstream, key, words, why, extra=about)
+            message = f"no longer forced {before} and follows the cluster state again"
+        extra = {"upstream": upstream, "backend": key}
+        log.warning("%s/%s is %s%s", upstream, key, message, why, extra=extra)
         self._on_change()
 
-    def over(self, sources: Sources) -> Sources:
+    def apply_to(self, sources: SnapshotInputs) -> SnapshotInputs:
         """Return the inputs of a config snapshot with the overrides applied."""
         if not self.forced:
             return sources
-        verdicts = dict(sources.verdicts)
+        verdicts = dict(sources.health)
         ejections = dict(sources.ejections)
         for name, keys in self.forced.items():
             upstream = sources.config.upstream.get(name)
@@ -64,21 +64,23 @@ class Overrides:
                 continue
             up = {
                 endpoint
-                for row in backends_of(name, upstream, sources.registry.upstreams.get(name))
+                for row in backend_rows(name, upstream, sources.registry.upstreams.get(name))
                 if keys.get(row.key) == UP
                 for endpoint in endpoint_ids_of(row.address, sources.resolved)
             }
             if name in verdicts:
                 verdicts[name] = {**verdicts[name], **dict.fromkeys(up, Health.HEALTHY)}
             if name in ejections:
-                left = {each: said for each, said in ejections[name].items() if each not in up}
+                left = {
+                    each: ejection for each, ejection in ejections[name].items() if each not in up
+                }
                 ejections[name] = left
-        return replace(sources, verdicts=verdicts, ejections=ejections, forced=self.forced)
+        return replace(sources, health=verdicts, ejections=ejections, forced=self.forced)
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the state for the next controller, as JSON data."""
         return {name: dict(each) for name, each in self.forced.items()}
 
-    def restore(self, plain: Mapping[str, Any]) -> None:
+    def restore(self, data: Mapping[str, Any]) -> None:
         """Restore the state saved by the previous controller."""
-        self.forced = {name: dict(each) for name, each in plain.items()}
+        self.forced = {name: dict(each) for name, each in data.items()}

@@ -27,18 +27,24 @@ from yarl import URL
 from lb import __version__
 from lb.config.schema import Health
 from lb.health import http2_probe
-from lb.http1.parser import REPLY_HEAD_BYTES_MAX
-from lb.model import HTTPS, endpoint_id, site_in
-from lb.net.proxy_protocol import UNKNOWN, Ends, write_proxy_header
-from lb.plugin.loader import FAILURES, PluginError, described, module_of, registered_in
-from lb.support.linux import is_own_lack
+from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
+from lb.model import HTTPS, endpoint_id, sni_from_host
+from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
+from lb.plugin.loader import (
+    PLUGIN_FAILURES,
+    PluginError,
+    find_extensions,
+    format_error,
+    load_module,
+)
+from lb.support.linux import is_local_exhaustion
 
 BODY_BYTES_MAX = 64 * 1024  # How much of a response body is searched for `body`.
 REASON_MAX = 300
 UNCONNECTED = "no connection"  # Exception note: the probe was cancelled before it connected.
-ELSEWHERE = ", to "  # Precedes the redirect target in a probe's reason.
+REDIRECT_MARKER = ", to "  # Precedes the redirect target in a probe's reason.
 USER_AGENT = f"accord-lb/{__version__} health"
-ASKED_AS = {
+PROBE_HEADERS = {
     "User-Agent": USER_AGENT,
     "Accept": "*/*",
     "Accept-Encoding": "identity",  # `body` cannot be matched against compressed bytes.
@@ -46,38 +52,38 @@ ASKED_AS = {
 
 TLS_ALERT = r"\\x15\\+x03"  # The start of a TLS alert sent in reply to plain HTTP, as a repr.
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
-OF_THE_HOST = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
+BAD_HOST_STATUSES = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
 
 # Hints, keyed by OpenSSL verification error code (certificates) or reason string (handshakes).
-_CERTIFICATE_CURES = {
+_CERTIFICATE_HINTS = {
     **dict.fromkeys(
         (18, 19, 20, 21), "; set the upstream's tls.ca to the CA that signed the certificate"
     ),
     **dict.fromkeys((62, 64), "; set the upstream's tls.server_name to a name in the certificate"),
 }
-_NO_TLS_THERE = "; if that port uses plain HTTP, remove https:// or set health.tls = false"
-_NAME_IT = "; if the backend requires a different SNI name, set the upstream's tls.server_name"
-_TLS_CURES = {
-    "WRONG_VERSION_NUMBER": _NO_TLS_THERE,
-    "RECORD_LAYER_FAILURE": _NO_TLS_THERE,
+_NO_TLS_HINT = "; if that port uses plain HTTP, remove https:// or set health.tls = false"
+_SNI_HINT = "; if the backend requires a different SNI name, set the upstream's tls.server_name"
+_TLS_HINTS = {
+    "WRONG_VERSION_NUMBER": _NO_TLS_HINT,
+    "RECORD_LAYER_FAILURE": _NO_TLS_HINT,
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
         "; configure a client certificate with the upstream's tls.cert and tls.key"
     ),
-    "TLSV1_UNRECOGNIZED_NAME": _NAME_IT,
-    "TLSV1_ALERT_INTERNAL_ERROR": _NAME_IT,
+    "TLSV1_UNRECOGNIZED_NAME": _SNI_HINT,
+    "TLSV1_ALERT_INTERNAL_ERROR": _SNI_HINT,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class ProbeTarget:
     """
     An endpoint to probe, and how to probe it.
 
     Attributes:
         host: The Host header, unless the check sets its own.
         tls: The TLS context, or None for plain text.
-        name: The expected TLS server name.
-        found_by: The hostname that resolved to `address`, if any.
+        server_name: The expected TLS server name.
+        hostname: The hostname that resolved to `address`, if any.
     """
 
     upstream: str
@@ -85,28 +91,29 @@ class Subject:
     host: str
     check: Health
     tls: ssl.SSLContext | None = None
-    name: str = ""
-    greeting: bytes = b""  # The PROXY protocol header, sent before the TLS handshake.
+    server_name: str = ""
+    proxy_header: bytes = b""  # The PROXY protocol header, sent before the TLS handshake.
     code: Mapping[str, str] | None = None  # The plugin code, for a plugin health check.
-    found_by: str = ""
+    hostname: str = ""
     http2: bool = False
     in_service: bool = field(default=True, compare=False)  # Active, with a weight above zero.
 
     @property
     def endpoint(self) -> str:
         """The `Endpoint.id` under which the health status is stored."""
-        return endpoint_id(self.address, self.found_by)
+        return endpoint_id(self.address, self.hostname)
 
     @property
-    def target(self) -> list[object]:
+    def fingerprint(self) -> list[object]:
         """The settings that identify the check. The health status is reset only if they change."""
         check = self.check
         digest = self.code["digest"] if self.code is not None else ""
         return [check.type, digest, check.path, check.port, check.host, check.expect, check.body,
-                self.host, self.name, self.tls is not None, self.http2, check.service]  # fmt: skip
+                self.host, self.server_name, self.tls is not None, self.http2,
+                check.service]  # fmt: skip
 
 
-class _Stage:
+class _ProbeProgress:
     """Tracks whether a probe has connected."""
 
     __slots__ = ("connected",)
@@ -120,98 +127,103 @@ class ProbeResult:
     """
     The result of a probe, with a human-readable `reason`.
 
-    `lacking` means that the result is inconclusive, because this machine ran out of file
+    `inconclusive` means that the result is inconclusive, because this machine ran out of file
     descriptors, ports or memory.
     """
 
     ok: bool
     reason: str
-    lacking: bool = False
+    inconclusive: bool = False
 
 
 class ProbeClient:
     """Sends probes. Create, use and `close` it within a running event loop."""
 
     def __init__(self) -> None:
-        self._session = _session(aiohttp.TCPConnector(force_close=True, limit=0))
+        self._session = _new_session(aiohttp.TCPConnector(force_close=True, limit=0))
 
-    async def ask(self, subject: Subject) -> ProbeResult:
+    async def probe(self, target: ProbeTarget) -> ProbeResult:
         """
         Probe once. The caller is responsible for the timeout.
 
         If the probe is cancelled before it connects, the CancelledError has the note `UNCONNECTED`.
         """
-        stage = _Stage()
+        progress = _ProbeProgress()
         try:
-            return await self._try(subject, stage)
+            return await self._probe_catching_errors(target, progress)
         except asyncio.CancelledError as error:
-            if not stage.connected:
+            if not progress.connected:
                 error.add_note(UNCONNECTED)
             raise
 
-    async def _try(self, subject: Subject, stage: _Stage) -> ProbeResult:
-        lacking = False
+    async def _probe_catching_errors(
+        self, target: ProbeTarget, progress: _ProbeProgress
+    ) -> ProbeResult:
+        inconclusive = False
         try:
-            return await self._ask(subject, stage)
+            return await self._probe_by_type(target, progress)
         except aiohttp.ClientConnectorCertificateError as error:
-            reason = _words(error.certificate_error)
+            reason = _format_connect_error(error.certificate_error)
         except aiohttp.ClientConnectorError as error:
-            reason, lacking = _words(error.os_error), _is_own_lack(error.os_error, subject)
+            reason, inconclusive = (
+                _format_connect_error(error.os_error),
+                _is_local_exhaustion(error.os_error, target),
+            )
         except aiohttp.ServerDisconnectedError:
             reason = "the backend closed the connection without a response"
-            if subject.tls is None:
+            if target.tls is None:
                 reason += "; if the backend uses TLS, prefix its address with https://"
         except (aiohttp.ClientResponseError, aiohttp.ClientPayloadError) as error:
             reason = f"invalid response: {error}"
             if re.search(TLS_ALERT, reason):
                 reason = "the backend uses TLS: prefix its address with https://"
         except OSError as error:
-            reason, lacking = _words(error), _is_own_lack(error, subject)
+            reason, inconclusive = _format_connect_error(error), _is_local_exhaustion(error, target)
         except aiohttp.ClientError as error:
             reason = f"{type(error).__name__}: {error}"
-        return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], lacking)
+        return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive)
 
-    async def _ask(self, subject: Subject, stage: _Stage) -> ProbeResult:
-        if subject.code is not None:
-            stage.connected = True  # Only the plugin knows whether it connected.
-            return await _ask_plugin(subject, subject.code)
-        if subject.check.type == "tcp":
-            return await _connect(subject)
-        if subject.http2 or subject.check.type == "grpc":
-            return await _ask_in_http2(subject, stage)
-        return await self._get(subject, stage)
+    async def _probe_by_type(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+        if target.code is not None:
+            progress.connected = True  # Only the plugin knows whether it connected.
+            return await _probe_plugin(target, target.code)
+        if target.check.type == "tcp":
+            return await _probe_tcp(target)
+        if target.http2 or target.check.type == "grpc":
+            return await _probe_http2(target, progress)
+        return await self._probe_http1(target, progress)
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def _get(self, subject: Subject, stage: _Stage) -> ProbeResult:
-        scheme, path = "http" if subject.tls is None else "https", subject.check.path
-        if subject.greeting or subject.address.startswith("unix:"):
-            async with _session(_OneSubject(subject)) as session:
+    async def _probe_http1(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+        scheme, path = "http" if target.tls is None else "https", target.check.path
+        if target.proxy_header or target.address.startswith("unix:"):
+            async with _new_session(_SingleTargetConnector(target)) as session:
                 url = URL(f"{scheme}://probed{path}", encoded=True)
-                return await _judge(session, url, subject, stage)
-        url = URL(f"{scheme}://{_probed_address(subject)}{path}", encoded=True)
-        return await _judge(self._session, url, subject, stage)
+                return await _check_http_response(session, url, target, progress)
+        url = URL(f"{scheme}://{_probed_address(target)}{path}", encoded=True)
+        return await _check_http_response(self._session, url, target, progress)
 
 
-async def _ask_plugin(subject: Subject, code: Mapping[str, str]) -> ProbeResult:
+async def _probe_plugin(target: ProbeTarget, code: Mapping[str, str]) -> ProbeResult:
     """Run a plugin's health check. Any exception that it raises fails the check."""
-    name = subject.check.type_plugin
+    name = target.check.type_plugin
     try:
-        check = registered_in(module_of(code), "health_check").get(name)
+        check = find_extensions(load_module(code), "health_check").get(name)
         if check is None:
             return ProbeResult(False, f"plugin check {name} is not in {code['file']}")
-        await check(_probed_address(subject), subject.check.timeout)
+        await check(_probed_address(target), target.check.timeout)
     except PluginError as error:
         return ProbeResult(False, f"plugin check {name}: {error.message}"[:REASON_MAX])
-    except FAILURES as error:  # Plugins report failure by raising.
-        return ProbeResult(False, described(error)[:REASON_MAX])
+    except PLUGIN_FAILURES as error:  # Plugins report failure by raising.
+        return ProbeResult(False, format_error(error)[:REASON_MAX])
     return ProbeResult(True, f"{name} passed")
 
 
-def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
+def _new_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
     trace = aiohttp.TraceConfig()
-    trace.on_connection_create_end.append(_note_connection)
+    trace.on_connection_create_end.append(_on_connected)
     return aiohttp.ClientSession(
         trace_configs=[trace],
         connector=connector,
@@ -219,56 +231,58 @@ def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=None),
         auto_decompress=False,
         # Use the proxy's limits, or a backend that serves requests correctly could fail its check.
-        max_line_size=REPLY_HEAD_BYTES_MAX,
-        max_field_size=REPLY_HEAD_BYTES_MAX,
+        max_line_size=RESPONSE_HEAD_BYTES_MAX,
+        max_field_size=RESPONSE_HEAD_BYTES_MAX,
     )
 
 
-async def _note_connection(_: aiohttp.ClientSession, context: Any, __: object) -> None:
+async def _on_connected(_: aiohttp.ClientSession, context: Any, __: object) -> None:
     context.trace_request_ctx.connected = True
 
 
-async def _judge(
+async def _check_http_response(
     session: aiohttp.ClientSession,
     url: URL,
-    subject: Subject,
-    stage: _Stage,
+    target: ProbeTarget,
+    progress: _ProbeProgress,
     *,
     over_tls: bool = False,
 ) -> ProbeResult:
     """Send an HTTP probe and evaluate the response. `over_tls` sets X-Forwarded-Proto: https."""
-    check = subject.check
-    headers = {**ASKED_AS, "Host": check.host or subject.host}
+    check = target.check
+    headers = {**PROBE_HEADERS, "Host": check.host or target.host}
     if over_tls:
         headers["X-Forwarded-Proto"] = "https"
     async with session.get(
         url,
         headers=headers,
         allow_redirects=False,
-        ssl=subject.tls or True,
-        server_hostname=subject.name or None,
-        trace_request_ctx=stage,
+        ssl=target.tls or True,
+        server_hostname=target.server_name or None,
+        trace_request_ctx=progress,
     ) as response:
         status = response.status
-        wants_more = any(first < 300 for first, _ in check.expected)  # Not just redirects.
-        if wants_more and not over_tls and _sends_to_tls(response, url.raw_path_qs):
-            return await _judge(session, url, subject, stage, over_tls=True)
+        expects_2xx = any(first < 300 for first, _ in check.expected)  # Not just redirects.
+        if expects_2xx and not over_tls and _redirects_to_https(response, url.raw_path_qs):
+            return await _check_http_response(session, url, target, progress, over_tls=True)
         if not any(first <= status <= last for first, last in check.expected):
             reason = f"status {status}, expected {check.expect}"
-            if status == 400 and subject.tls is None and await _holds(response, PLAIN_TO_TLS):
+            if status == 400 and target.tls is None and await _body_matches(response, PLAIN_TO_TLS):
                 reason += "; the backend requires TLS: prefix its address with https://"
             else:
-                reason += _host_hint(subject, status)
+                reason += _host_hint(target, status)
             return ProbeResult(False, reason[:REASON_MAX])
-        if check.body is not None and not await _holds(response, re.escape(check.body.encode())):
+        if check.body is not None and not await _body_matches(
+            response, re.escape(check.body.encode())
+        ):
             return ProbeResult(
                 False, f"status {status}, but the body does not contain {check.body!r}"[:REASON_MAX]
             )
         response.close()  # The rest of the body is not needed.
-        return ProbeResult(True, f"status {status}{_way(response)}"[:REASON_MAX])
+        return ProbeResult(True, f"status {status}{_describe_redirect(response)}"[:REASON_MAX])
 
 
-def _sends_to_tls(response: aiohttp.ClientResponse, path: str) -> bool:
+def _redirects_to_https(response: aiohttp.ClientResponse, path: str) -> bool:
     """
     Return whether the response redirects to the same path over HTTPS.
 
@@ -283,78 +297,82 @@ def _sends_to_tls(response: aiohttp.ClientResponse, path: str) -> bool:
     )
 
 
-def _way(response: aiohttp.ClientResponse) -> str:
+def _describe_redirect(response: aiohttp.ClientResponse) -> str:
     """Describe the redirect target, without the query string, which may vary."""
     where = response.headers.get("Location", "").partition("?")[0]
-    return f"{ELSEWHERE}{where}" if where else ""
+    return f"{REDIRECT_MARKER}{where}" if where else ""
 
 
-def _host_hint(subject: Subject, status: int) -> str:
-    host = subject.check.host or subject.host
-    if status == 421 and subject.tls is not None and site_in(host.encode()) != subject.name:
-        names = f"the TLS server name was {subject.name}, but the Host header was {host}"
+def _host_hint(target: ProbeTarget, status: int) -> str:
+    host = target.check.host or target.host
+    if (
+        status == 421
+        and target.tls is not None
+        and sni_from_host(host.encode()) != target.server_name
+    ):
+        names = f"the TLS server name was {target.server_name}, but the Host header was {host}"
         return f'; {names}: set the upstream\'s tls.server_name = "host" to make them match'
-    if status not in OF_THE_HOST or subject.check.host:
+    if status not in BAD_HOST_STATUSES or target.check.host:
         return ""
-    return f"; the Host header was {subject.host}: if the backend expects another, set health.host"
+    return f"; the Host header was {target.host}: if the backend expects another, set health.host"
 
 
-async def _holds(response: aiohttp.ClientResponse, wanted: bytes) -> bool:
-    """Search the start of the body for the regex `wanted`, reading no more than needed."""
+async def _body_matches(response: aiohttp.ClientResponse, pattern: bytes) -> bool:
+    """Search the start of the body for the regex `pattern`, reading no more than needed."""
     body = b""
     while len(body) < BODY_BYTES_MAX:
-        piece = await response.content.read(BODY_BYTES_MAX - len(body))
-        if not piece:
+        chunk = await response.content.read(BODY_BYTES_MAX - len(body))
+        if not chunk:
             return False
-        body += piece
-        if re.search(wanted, body):
+        body += chunk
+        if re.search(pattern, body):
             return True
     return False
 
 
-async def _ask_in_http2(subject: Subject, stage: _Stage) -> ProbeResult:
-    check = subject.check
+async def _probe_http2(target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+    check = target.check
     reader, writer = await asyncio.open_connection(
-        sock=await _open(subject),
-        ssl=subject.tls,
-        server_hostname=subject.name if subject.tls is not None else None,
+        sock=await _open_socket(target),
+        ssl=target.tls,
+        server_hostname=target.server_name if target.tls is not None else None,
     )
-    stage.connected = True
-    calls = check.type == "grpc"
-    path = http2_probe.GRPC_CHECK if calls else (check.path or "/").encode()
-    fields = [
-        (b":method", b"POST" if calls else b"GET"),
-        (b":scheme", b"http" if subject.tls is None else b"https"),
+    progress.connected = True
+    is_grpc = check.type == "grpc"
+    path = http2_probe.GRPC_CHECK if is_grpc else (check.path or "/").encode()
+    headers = [
+        (b":method", b"POST" if is_grpc else b"GET"),
+        (b":scheme", b"http" if target.tls is None else b"https"),
         (b":path", path),
-        (b":authority", (check.host or subject.host).encode()),
+        (b":authority", (check.host or target.host).encode()),
         (b"user-agent", USER_AGENT.encode()),
     ]
     try:
-        if calls:
-            fields += [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
-            question = http2_probe.grpc_question(check.service or "")
-            answer = await http2_probe.ask(reader, writer, fields, question)
-            trouble = http2_probe.grpc_trouble(answer) + _host_hint(subject, answer.status)
-            return ProbeResult(not trouble, trouble[:REASON_MAX] or "serving")
-        answer = await http2_probe.ask(reader, writer, fields)
+        if is_grpc:
+            headers += [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
+            request = http2_probe.encode_grpc_check(check.service or "")
+            response = await http2_probe.send_request(reader, writer, headers, request)
+            problem = http2_probe.grpc_check_error(response) + _host_hint(target, response.status)
+            return ProbeResult(not problem, problem[:REASON_MAX] or "serving")
+        response = await http2_probe.send_request(reader, writer, headers)
     except http2_probe.ProbeError as error:
         return ProbeResult(False, str(error)[:REASON_MAX])
     finally:
         writer.transport.abort()
-    if not any(first <= answer.status <= last for first, last in check.expected):
-        reason = f"status {answer.status}, expected {check.expect}"
-        return ProbeResult(False, (reason + _host_hint(subject, answer.status))[:REASON_MAX])
-    if check.body is not None and check.body.encode() not in answer.body:
+    if not any(first <= response.status <= last for first, last in check.expected):
+        reason = f"status {response.status}, expected {check.expect}"
+        return ProbeResult(False, (reason + _host_hint(target, response.status))[:REASON_MAX])
+    if check.body is not None and check.body.encode() not in response.body:
         return ProbeResult(False, f"the body does not contain {check.body!r}"[:REASON_MAX])
-    return ProbeResult(True, f"status {answer.status}")
+    return ProbeResult(True, f"status {response.status}")
 
 
-class _OneSubject(aiohttp.BaseConnector):
+class _SingleTargetConnector(aiohttp.BaseConnector):
     """A connector for one endpoint that is a Unix socket or needs a PROXY protocol header."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, target: ProbeTarget) -> None:
         super().__init__(force_close=True)
-        self._subject = subject
+        self._target = target
 
     async def _create_connection(
         self,
@@ -362,14 +380,14 @@ class _OneSubject(aiohttp.BaseConnector):
         traces: object,
         timeout: object,  # noqa: ASYNC109  # Inherited signature.
     ) -> ResponseHandler:
-        subject = self._subject
-        sock = await _open(subject)
+        target = self._target
+        sock = await _open_socket(target)
         try:
             _, protocol = await self._loop.create_connection(
                 self._factory,
                 sock=sock,
-                ssl=subject.tls,
-                server_hostname=subject.name if subject.tls is not None else None,
+                ssl=target.tls,
+                server_hostname=target.server_name if target.tls is not None else None,
             )
         except OSError:
             sock.close()
@@ -377,54 +395,54 @@ class _OneSubject(aiohttp.BaseConnector):
         return protocol
 
 
-async def _connect(subject: Subject) -> ProbeResult:
-    (await _open(subject)).close()
+async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
+    (await _open_socket(target)).close()
     return ProbeResult(True, "connected")
 
 
-async def _open(subject: Subject) -> socket.socket:
+async def _open_socket(target: ProbeTarget) -> socket.socket:
     """Connect to the endpoint, and send the PROXY protocol header if there is one."""
     loop = asyncio.get_running_loop()
     where: str | tuple[str, int]
-    if subject.address.startswith("unix:"):
-        family, where = socket.AF_UNIX, subject.address.removeprefix("unix:")
+    if target.address.startswith("unix:"):
+        family, where = socket.AF_UNIX, target.address.removeprefix("unix:")
     else:
-        host, _, port = _probed_address(subject).rpartition(":")
+        host, _, port = _probed_address(target).rpartition(":")
         family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
         where = (host.strip("[]"), int(port))
     with ExitStack() as stack:
         sock = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
         sock.setblocking(False)
         await loop.sock_connect(sock, where)
-        greeting = subject.greeting
-        if greeting == UNKNOWN and family != socket.AF_UNIX:
+        proxy_header = target.proxy_header
+        if proxy_header == UNKNOWN and family != socket.AF_UNIX:
             # Some servers, such as gunicorn, reject PROXY UNKNOWN, so send the real addresses.
-            ends = Ends(sock.getsockname()[:2], sock.getpeername()[:2])
-            greeting = write_proxy_header("v1", ends)
-        await loop.sock_sendall(sock, greeting)
+            ends = ProxyAddresses(sock.getsockname()[:2], sock.getpeername()[:2])
+            proxy_header = encode_proxy_header("v1", ends)
+        await loop.sock_sendall(sock, proxy_header)
         stack.pop_all()  # The caller now owns the socket.
     return sock
 
 
-def _probed_address(subject: Subject) -> str:
-    address = subject.address.removeprefix(HTTPS)
-    if subject.check.port is None:
+def _probed_address(target: ProbeTarget) -> str:
+    address = target.address.removeprefix(HTTPS)
+    if target.check.port is None:
         return address
-    return f"{address.rpartition(':')[0]}:{subject.check.port}"
+    return f"{address.rpartition(':')[0]}:{target.check.port}"
 
 
-def _is_own_lack(error: OSError, subject: Subject) -> bool:
-    return is_own_lack(error, _probed_address(subject).rpartition(":")[0].strip("[]"))
+def _is_local_exhaustion(error: OSError, target: ProbeTarget) -> bool:
+    return is_local_exhaustion(error, _probed_address(target).rpartition(":")[0].strip("[]"))
 
 
-def _words(error: Exception) -> str:
+def _format_connect_error(error: Exception) -> str:
     """Describe a connection error briefly, with a hint for TLS failures."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        words = f"certificate verification failed: {error.verify_message.rstrip('.')}"
-        return words + _CERTIFICATE_CURES.get(error.verify_code, "")
+        message = f"certificate verification failed: {error.verify_message.rstrip('.')}"
+        return message + _CERTIFICATE_HINTS.get(error.verify_code, "")
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)
-        return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_CURES.get(
+        return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_HINTS.get(
             reason, ""
         )
     if not isinstance(error, OSError) or error.errno is None:

@@ -20,7 +20,7 @@ STEPS: Final = 8  # Steps per timeout. A stall shorter than a step looks like no
 LATE_STEPS_MAX: Final = STEPS  # Maximum extra steps, one for each final step that ends late.
 
 
-class Limit:
+class StallAwareTimeout:
     """
     Raises TimeoutError if the block takes longer than `seconds`, excluding event loop stalls.
 
@@ -49,23 +49,23 @@ class Limit:
         timer, self._timer = self._timer, None
         assert timer is not None, "internal error: the time limit was never started"
         timer.cancel()
-        self.spent = self._steps * self._step + min(self._in_step(), self._step)
+        self.spent = self._steps * self._step + min(self._step_elapsed(), self._step)
         await self._timeout.__aexit__(kind, error, traceback)
 
     def _begin_step(self) -> None:
-        self._began = self._loop.time()
+        self._step_start = self._loop.time()
         self._timer = self._loop.call_later(self._step, self._end_step)
 
-    def _in_step(self) -> float:
-        return self._loop.time() - self._began
+    def _step_elapsed(self) -> float:
+        return self._loop.time() - self._step_start
 
     def _end_step(self) -> None:
         self._steps += 1
         if self._steps >= STEPS:
             # Timers run before socket callbacks, so after a stall the response may be waiting
             # unread.
-            was_away = self._in_step() > 2 * self._step
-            if not was_away or self._late_steps >= LATE_STEPS_MAX:
+            stalled = self._step_elapsed() > 2 * self._step
+            if not stalled or self._late_steps >= LATE_STEPS_MAX:
                 self._timeout.reschedule(self._loop.time())
                 return
             self._late_steps += 1

@@ -17,16 +17,16 @@ from string import punctuation
 from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin
 
-from lb.http.conditional import read_date
-from lb.http.header_policy import folded, tells_place, tells_user
-from lb.http.message import NAME_KEPT_BYTES_MAX, NAMES_KEPT_MAX, field_values
+from lb.http.conditional import parse_http_date
+from lb.http.header_policy import fold_name, is_url_override_header, is_user_header
+from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
 
-SECONDS_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
+DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
 VARY_MAX: Final = 16  # Header names in Vary.
 
-# The roles of a request header, as bits. Names are compared after `folded`, because many backends
-# read `X.Name` and `X_Name` as `X-Name`.
+# The roles of a request header, as bits. Names are compared after `fold_name`, because many
+# backends read `X.Name` and `X_Name` as `X-Name`.
 _BYPASSES: Final = 1
 _IDENTIFIES: Final = 2
 _SELECTS: Final = 4
@@ -58,10 +58,10 @@ _CREDENTIALS: Final = (
     b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
     b"signature", b"password", b"jwt",
 )  # fmt: skip
-_roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_KEPT_MAX.
-# A translation table that applies `folded` to a whole header block and keeps its delimiters.
+_roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
+# A translation table that applies `fold_name` to a whole header block and keeps its delimiters.
 _FOLD: Final = bytes(
-    byte if byte in b"\r\n:" else folded(bytes([byte]).lower())[0] for byte in range(256)
+    byte if byte in b"\r\n:" else fold_name(bytes([byte]).lower())[0] for byte in range(256)
 )
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
@@ -79,10 +79,10 @@ _MEMBER: Final = re.compile(_NAMED + rb"(?:; *[a-z*][a-z0-9_.*-]*(?:=" + _ITEM +
 _DICTIONARY: Final = re.compile(_MEMBER.pattern + rb"(?:[ \t]*,[ \t]*" + _MEMBER.pattern + rb")*")
 
 # Headers that the proxy generates for each client or request.
-_EACH_ITS_OWN: Final = frozenset(
+_PER_CLIENT_HEADERS: Final = frozenset(
     {b"forwarded", b"x-client-cert-subject", b"x-forwarded-for", b"x-real-ip", b"x-request-id"}
 )
-_KEPT_AS_THEY_ARE: Final = frozenset(  # A 304 does not update these (RFC 9111 3.2).
+_NOT_UPDATED_BY_304: Final = frozenset(  # A 304 does not update these (RFC 9111 3.2).
     {b"content-encoding", b"content-length", b"content-range", b"content-type"}
 )
 # The cache tag headers of Cloudflare, Fastly, Varnish, API Platform, Symfony, Drupal and Magento.
@@ -91,53 +91,55 @@ _TAGS_LINE: Final = re.compile(
 )
 _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 
-KEPT_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
-GUESSED_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
+CACHEABLE_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
+DEFAULT_TTL_STATUSES: Final = frozenset(
+    {200, 301}
+)  # A route's default `lifetime` applies to these.
 
 
-class Terms(NamedTuple):
+class Freshness(NamedTuple):
     """
     How long a stored response may be reused (RFC 9111 4.2), in seconds.
 
     Attributes:
         lifetime: The freshness lifetime, counted from when the response was generated.
         age: The response's Age when it was fetched.
-        for_all: The response has `public` or `s-maxage`, so it is shared across users.
-        while_asked: The stale-while-revalidate period (RFC 5861 3).
-        if_failed: The stale-if-error period (RFC 5861 4).
+        public: The response has `public` or `s-maxage`, so it is shared across users.
+        stale_while_revalidate: The stale-while-revalidate period (RFC 5861 3).
+        stale_if_error: The stale-if-error period (RFC 5861 4).
     """
 
     lifetime: float
     age: float = 0.0
-    for_all: bool = False
-    while_asked: float = 0.0
-    if_failed: float = 0.0
+    public: bool = False
+    stale_while_revalidate: float = 0.0
+    stale_if_error: float = 0.0
 
 
-class Limits(NamedTuple):
+class CacheDefaults(NamedTuple):
     """A route's default lifetime and stale period, in seconds. See `lb.model.RouteCache`."""
 
     lifetime: float = 0.0
     stale: float = 0.0
 
 
-class Question(NamedTuple):
+class CacheRequest(NamedTuple):
     """The properties of a request's headers that affect caching."""
 
-    told: bool = False  # The request has credentials or otherwise identifies a user.
-    selects: bool = False  # The request is conditional or has a Range.
+    personal: bool = False  # The request has credentials or otherwise identifies a user.
+    conditional: bool = False  # The request is conditional or has a Range.
     # Header lines that become part of the cache key: those that request a page fragment, and those
     # in which a proxy gives the original URL.
-    script: bytes = b""
-    foreign: bool = False  # The request has an Origin, so CORS headers may apply.
+    key_headers: bytes = b""
+    has_origin: bool = False  # The request has an Origin, so CORS headers may apply.
 
 
-def question_in(received: bytes, forwarded: bytes) -> Question | None:
+def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | None:
     """
     Read the headers of a GET or HEAD. Return None if the request must bypass the cache.
 
     Args:
-        received: The header lines that the client sent. They only decide `told`: a request with
+        received: The header lines that the client sent. They only decide `personal`: a request with
             credentials stays personal even if a plugin removes them.
         forwarded: The header lines that the backend would get, after all changes.
     """
@@ -146,7 +148,7 @@ def question_in(received: bytes, forwarded: bytes) -> Question | None:
     accept: list[bytes] = []
     for line in forwarded.split(b"\r\n"):
         name, _, value = line.partition(b":")
-        role = _role_of(name)
+        role = _header_roles(name)
         roles |= role
         if role & (_KEYED | _ACCEPT):
             (keyed if role & _KEYED else accept).append(name.lower() + b":" + value.strip(b" \t"))
@@ -155,100 +157,118 @@ def question_in(received: bytes, forwarded: bytes) -> Question | None:
     types = b"".join(accept).lower()
     if b"json" in types or b"turbo-stream" in types:
         keyed += accept
-    told = any(_role_of(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
-    return Question(told, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
+    personal = any(
+        _header_roles(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n")
+    )
+    return CacheRequest(personal, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
 
 
-def _role_of(name: bytes) -> int:
+def _header_roles(name: bytes) -> int:
     """Return the roles of a request header, given its name in any spelling."""
     role = _roles_by_name.get(name, -1)
     if role < 0:
         plain = name.translate(_FOLD)
         role = _ROLES.get(plain, 0)
-        if plain.startswith(_KEYED_PREFIXES) or tells_place(plain):
+        if plain.startswith(_KEYED_PREFIXES) or is_url_override_header(plain):
             role |= _KEYED
-        if tells_user(plain) or any(part in plain for part in _CREDENTIALS):
+        if is_user_header(plain) or any(part in plain for part in _CREDENTIALS):
             role |= _IDENTIFIES
-        if len(_roles_by_name) >= NAMES_KEPT_MAX:
+        if len(_roles_by_name) >= NAMES_CACHED_MAX:
             _roles_by_name.clear()
-        if len(name) <= NAME_KEPT_BYTES_MAX:
+        if len(name) <= NAME_CACHED_BYTES_MAX:
             _roles_by_name[name] = role
     return role
 
 
-def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) -> Terms | str:
+def check_storable(
+    status: int, lines: bytes, defaults: CacheDefaults, *, personal: bool, now: float
+) -> Freshness | str:
     """
     Return the freshness of a cacheable response, or the reason why it is not cacheable.
 
     Args:
         status: The response's status code.
         lines: The response's header lines.
-        limits: The route's defaults.
-        told: The request had credentials or otherwise identified a user.
+        defaults: The route's defaults.
+        personal: The request had credentials or otherwise identified a user.
         now: Unix time in seconds, used if the response has Expires but no Date.
     """
-    said, targeted = _directives(lines)
-    barred = _bar(status, lines, said)
-    if barred:
-        return f"CDN-{barred}" if targeted and barred.startswith("Cache-Control") else barred
-    terms = _terms(said, b"" if targeted else lines, limits, now)
-    if terms is None and not said and limits.lifetime and status in GUESSED_STATUSES and not told:
-        terms = Terms(limits.lifetime, 0.0, False, limits.stale, limits.stale)
-    if terms is None:
+    directives, targeted = _parse_directives(lines)
+    reason = _no_store_reason(status, lines, directives)
+    if reason:
+        return f"CDN-{reason}" if targeted and reason.startswith("Cache-Control") else reason
+    freshness = _compute_freshness(directives, b"" if targeted else lines, defaults, now)
+    if (
+        freshness is None
+        and not directives
+        and defaults.lifetime
+        and status in DEFAULT_TTL_STATUSES
+        and not personal
+    ):
+        freshness = Freshness(defaults.lifetime, 0.0, False, defaults.stale, defaults.stale)
+    if freshness is None:
         return "the response has no freshness lifetime, such as max-age or Expires"
-    age = _age(lines)
-    if terms.lifetime <= age:
+    age = _parse_age(lines)
+    if freshness.lifetime <= age:
         return "the response has a freshness lifetime of zero"
-    if told and not terms.for_all:
+    if personal and not freshness.public:
         return "the request has credentials, and the response has neither public nor s-maxage"
-    return terms._replace(age=age)
+    return freshness._replace(age=age)
 
 
-def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
+def _no_store_reason(status: int, lines: bytes, directives: dict[str, bytes]) -> str:
     """
     Return the reason why a response must not be stored regardless of its lifetime, or "" if none.
     """
-    if status not in KEPT_STATUSES:
+    if status not in CACHEABLE_STATUSES:
         return f"status {status}"
-    if field_values(lines, b"set-cookie") or field_values(lines, b"set-cookie2"):
+    if header_values(lines, b"set-cookie") or header_values(lines, b"set-cookie2"):
         return "Set-Cookie"
-    varies = vary_of(lines)
+    varies = parse_vary(lines)
     if varies is None:
         return "Vary: *"
-    if not _EACH_ITS_OWN.isdisjoint(map(folded, varies)):
+    if not _PER_CLIENT_HEADERS.isdisjoint(map(fold_name, varies)):
         return "Vary lists a header that differs for each client"
-    if len(tags_of(lines)) > TAGS_MAX:
+    if len(parse_cache_tags(lines)) > TAGS_MAX:
         return f"more than {TAGS_MAX} tags"  # A purge by an excess tag would miss it.
-    words = (word for word in ("no-store", "private", "no-cache") if word in said)
+    words = (word for word in ("no-store", "private", "no-cache") if word in directives)
     return next((f"Cache-Control: {word}" for word in words), "")
 
 
-def _terms(said: dict[str, bytes], lines: bytes, limits: Limits, now: float) -> Terms | None:
+def _compute_freshness(
+    directives: dict[str, bytes], lines: bytes, defaults: CacheDefaults, now: float
+) -> Freshness | None:
     """Compute freshness from the directives and Expires. Return None if no lifetime is given."""
-    shared = "s-maxage" in said
-    if shared or "max-age" in said:
-        lifetime = _seconds(said["s-maxage" if shared else "max-age"])
-    elif expires := field_values(lines, b"expires"):
-        lifetime = _until(expires, field_values(lines, b"date"), now)
-    elif field_values(lines, b"pragma"):
+    shared = "s-maxage" in directives
+    if shared or "max-age" in directives:
+        lifetime = _parse_delta_seconds(directives["s-maxage" if shared else "max-age"])
+    elif expires := header_values(lines, b"expires"):
+        lifetime = _expires_lifetime(expires, header_values(lines, b"date"), now)
+    elif header_values(lines, b"pragma"):
         lifetime = 0.0
     else:
         return None
-    for_all = shared or "public" in said
-    if "must-revalidate" in said or "proxy-revalidate" in said:
-        return Terms(lifetime, 0.0, for_all)
+    public = shared or "public" in directives
+    if "must-revalidate" in directives or "proxy-revalidate" in directives:
+        return Freshness(lifetime, 0.0, public)
     # s-maxage implies proxy-revalidate (RFC 9111 5.2.2.10), so only the backend's own directives
     # can then allow stale responses.
-    ours = 0.0 if shared else limits.stale
-    while_asked = max(_seconds(said.get("stale-while-revalidate", b"")), ours)
-    return Terms(
-        lifetime, 0.0, for_all, while_asked, max(_seconds(said.get("stale-if-error", b"")), ours)
+    default_stale = 0.0 if shared else defaults.stale
+    revalidate_s = max(
+        _parse_delta_seconds(directives.get("stale-while-revalidate", b"")), default_stale
+    )
+    return Freshness(
+        lifetime,
+        0.0,
+        public,
+        revalidate_s,
+        max(_parse_delta_seconds(directives.get("stale-if-error", b"")), default_stale),
     )
 
 
-def _directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
+def _parse_directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
     """Return the cache directives, and whether they come from CDN-Cache-Control (RFC 9213)."""
-    targeted = b", ".join(field_values(lines, b"cdn-cache-control"))
+    targeted = b", ".join(header_values(lines, b"cdn-cache-control"))
     if targeted and _DICTIONARY.fullmatch(targeted) is not None:
         members = _MEMBER.findall(targeted)
         return {
@@ -256,63 +276,65 @@ def _directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
             for name, value in members
             if value != b"?0"
         }, True
-    said: dict[str, bytes] = {}
-    for value in field_values(lines, b"cache-control"):
+    directives: dict[str, bytes] = {}
+    for value in header_values(lines, b"cache-control"):
         for name, argument in _DIRECTIVE.findall(value):
-            said.setdefault(name.decode().lower(), argument)  # The first one wins (RFC 9111 4.2.1).
-    return said, False
+            directives.setdefault(
+                name.decode().lower(), argument
+            )  # The first one wins (RFC 9111 4.2.1).
+    return directives, False
 
 
-def _seconds(value: bytes) -> float:
+def _parse_delta_seconds(value: bytes) -> float:
     """Parse delta-seconds. An invalid value gives 0, which means stale (RFC 9111 4.2.1)."""
     digits = value.strip(b'"')
     if not digits.isdigit():
         return 0.0
-    return float(min(int(digits[-99:]), SECONDS_MAX))
+    return float(min(int(digits[-99:]), DELTA_S_MAX))
 
 
-def _age(lines: bytes) -> float:
+def _parse_age(lines: bytes) -> float:
     """Return the first Age value in seconds, or 0 if it is missing or invalid."""
-    values = field_values(lines, b"age")
-    return _seconds(values[0].partition(b",")[0].strip(b" \t")) if values else 0.0
+    values = header_values(lines, b"age")
+    return _parse_delta_seconds(values[0].partition(b",")[0].strip(b" \t")) if values else 0.0
 
 
-def _until(expires: list[bytes], dates: list[bytes], now: float) -> float:
+def _expires_lifetime(expires: list[bytes], dates: list[bytes], now: float) -> float:
     """Return the seconds from Date to Expires. An invalid Expires counts as already expired."""
-    end = read_date(expires[0]) if len(expires) == 1 else None
-    begin = read_date(dates[0]) if dates else None
+    end = parse_http_date(expires[0]) if len(expires) == 1 else None
+    begin = parse_http_date(dates[0]) if dates else None
     return 0.0 if end is None else max(0.0, end - (now if begin is None else begin))
 
 
 # Variant selection (RFC 9111 4.1).
 
 
-def vary_of(lines: bytes) -> tuple[bytes, ...] | None:
+def parse_vary(lines: bytes) -> tuple[bytes, ...] | None:
     """Return the lower-case names in Vary, or None for `*` or more than `VARY_MAX` names."""
     names: set[bytes] = set()
-    for value in field_values(lines, b"vary"):
+    for value in header_values(lines, b"vary"):
         names.update(name.strip(b" \t").lower() for name in value.split(b","))
     names.discard(b"")
     return None if b"*" in names or len(names) > VARY_MAX else tuple(sorted(names))
 
 
-def differs_by(lines: bytes, *, foreign: bool) -> tuple[bytes, ...]:
+def effective_vary(lines: bytes, *, has_origin: bool) -> tuple[bytes, ...]:
     """
     Return the request headers that select this response among the variants of its URL.
 
     Many servers send an incomplete Vary. So an encoded response always varies by Accept-Encoding,
-    and a response to a request with an Origin (`foreign`) varies by Origin unless it allows all
+    and a response to a request with an Origin (`has_origin`) varies by Origin unless it allows all
     origins.
     """
-    names = {*(vary_of(lines) or ())}
-    if field_values(lines, b"content-encoding"):
+    names = {*(parse_vary(lines) or ())}
+    if header_values(lines, b"content-encoding"):
         names.add(b"accept-encoding")
-    if foreign and field_values(lines, b"access-control-allow-origin") != [b"*"]:
+    if has_origin and header_values(lines, b"access-control-allow-origin") != [b"*"]:
         names.add(b"origin")
     return tuple(sorted(names))
 
 
-def variant(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
+def variant_key(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
     """
     Return what a forwarded request has in the headers `names`: one item for each (RFC 9111 4.1).
 
@@ -342,57 +364,59 @@ def variant(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
 # Stored headers, revalidation and invalidation.
 
 
-def kept_lines(lines: bytes) -> bytes:
+def headers_to_store(lines: bytes) -> bytes:
     """Return the header lines to store, without cache tags and Age. Each hit gets a new Age."""
-    return _AGE_LINE.sub(b"", without_tags(lines))
+    return _AGE_LINE.sub(b"", strip_cache_tags(lines))
 
 
-def without_tags(lines: bytes) -> bytes:
+def strip_cache_tags(lines: bytes) -> bytes:
     """Remove the cache tag headers, which are meant for the proxy and not for clients."""
     return _TAGS_LINE.sub(b"", lines)
 
 
-def tags_of(lines: bytes) -> frozenset[str]:
+def parse_cache_tags(lines: bytes) -> frozenset[str]:
     """Return the cache tags by which a response can be purged."""
     tags: list[bytes] = []
-    for value in field_values(lines, b"cache-groups"):  # A list of strings (RFC 9875).
+    for value in header_values(lines, b"cache-groups"):  # A list of strings (RFC 9875).
         # The closing quote is optional, so that no match fails and no byte is scanned twice.
         tags += re.findall(rb'"((?:[^"\\]|\\.)*+)"?', value)
-    for value in field_values(lines, b"cache-tag"):
+    for value in header_values(lines, b"cache-tag"):
         tags += value.split(b",")  # A Cache-Tag item may contain spaces.
     for value in _TAGS_LINE.findall(lines):
         tags += value.replace(b",", b" ").split()  # Separators may be commas, spaces or both.
     return frozenset(tag.strip().decode("latin-1") for tag in tags if tag.strip())
 
 
-def renewed(lines: bytes, newer: bytes) -> bytes:
+def merge_304_headers(lines: bytes, newer: bytes) -> bytes:
     """Update stored header lines with those of a 304, given in `newer` (RFC 9111 3.2)."""
     fresh = [
         line
         for line in newer.split(b"\r\n")[1:]
-        if line.partition(b":")[0].lower() not in _KEPT_AS_THEY_ARE
+        if line.partition(b":")[0].lower() not in _NOT_UPDATED_BY_304
     ]
-    said = {line.partition(b":")[0].lower() for line in fresh}
-    old = [line for line in lines.split(b"\r\n")[1:] if line.partition(b":")[0].lower() not in said]
+    updated = {line.partition(b":")[0].lower() for line in fresh}
+    old = [
+        line for line in lines.split(b"\r\n")[1:] if line.partition(b":")[0].lower() not in updated
+    ]
     return b"".join(b"\r\n" + line for line in (*old, *fresh))
 
 
-def conditions(lines: bytes) -> bytes:
+def revalidation_headers(lines: bytes) -> bytes:
     """Return the conditional header lines that revalidate a stored response (RFC 9111 4.3.1)."""
-    asked = b""
-    for value in field_values(lines, b"etag")[:1]:
-        asked += b"\r\nIf-None-Match: " + value
-    for value in field_values(lines, b"last-modified")[:1]:
-        asked += b"\r\nIf-Modified-Since: " + value
-    return asked
+    headers = b""
+    for value in header_values(lines, b"etag")[:1]:
+        headers += b"\r\nIf-None-Match: " + value
+    for value in header_values(lines, b"last-modified")[:1]:
+        headers += b"\r\nIf-Modified-Since: " + value
+    return headers
 
 
-def without_conditions(lines: bytes) -> bytes:
+def strip_conditionals(lines: bytes) -> bytes:
     """Remove If-None-Match and If-Modified-Since from a request's header lines."""
     return _CONDITIONAL.sub(b"", lines)
 
 
-def changed_by(host: bytes, target: bytes, lines: bytes) -> list[bytes]:
+def invalidated_targets(host: bytes, target: bytes, lines: bytes) -> list[bytes]:
     """
     Return the targets on `host` that an unsafe request invalidates (RFC 9111 4.4).
 
@@ -401,13 +425,13 @@ def changed_by(host: bytes, target: bytes, lines: bytes) -> list[bytes]:
     here = b"//" + host.lower()
     changed = {target}
     for name in (b"location", b"content-location"):
-        for value in field_values(lines, name)[:1]:
+        for value in header_values(lines, name)[:1]:
             named = quote(value.partition(b"#")[0], safe=punctuation)  # As a client would send it.
             try:
-                where = urljoin(here + target, named.encode())
+                url = urljoin(here + target, named.encode())
             except ValueError:  # An invalid URL cannot name a stored response.
                 continue
-            authority, slash, rest = where.partition(b"//")[2].partition(b"/")
+            authority, slash, rest = url.partition(b"//")[2].partition(b"/")
             if authority.lower() == here[2:]:
                 changed.add(slash + rest or b"/")
     return sorted(changed)

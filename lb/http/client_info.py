@@ -13,9 +13,9 @@ import re
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from lb.http.message import field_values
+from lb.http.message import header_values
 from lb.net.cidr import Networks
-from lb.net.ip import UNIX, client_ip
+from lb.net.ip import UNIX, parse_client_ip
 
 # Entries of X-Forwarded-For that are examined. If all of them are trusted, the last one that was
 # examined counts as the client: only trusted addresses can have written such a chain.
@@ -37,75 +37,82 @@ class ClientInfo:
 
     Attributes:
         address: The client's address, for logs and load balancing.
-        chain: The X-Forwarded-For value for the backend.
+        forwarded_for: The X-Forwarded-For value for the backend.
         proto: The X-Forwarded-Proto value for the backend.
         real_ip: The complete X-Real-IP line. It is b"" for a Unix socket client, because backends
             expect an IP address in this header.
         host: The X-Forwarded-Host from a trusted proxy, or None.
         request_id: The X-Request-Id from a trusted proxy, or None.
         subject: The subject of the peer's client certificate, or b"".
-        believed: The peer is a trusted proxy.
+        trusted: The peer is a trusted proxy.
     """
 
     __slots__ = (
-        "address", "believed", "chain", "host", "proto", "real_ip", "request_id", "subject",
+        "address",
+        "forwarded_for",
+        "host",
+        "proto",
+        "real_ip",
+        "request_id",
+        "subject",
+        "trusted",
     )  # fmt: skip
 
     def __init__(self, address: str, chain: bytes, proto: bytes, subject: bytes) -> None:
         self.address = address
-        self.chain = chain
+        self.forwarded_for = chain
         self.proto = proto
         self.subject = subject
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None
         self.request_id: bytes | None = None
-        self.believed = False
+        self.trusted = False
 
-    def who_asked(self, host: bytes | None) -> ClientInfo:
+    def with_original_host(self, host: bytes | None) -> ClientInfo:
         """Return a copy that records the original host, for use when a plugin rewrites Host."""
-        info = ClientInfo(self.address, self.chain, self.proto, self.subject)
-        info.host, info.request_id, info.believed = host, self.request_id, self.believed
+        info = ClientInfo(self.address, self.forwarded_for, self.proto, self.subject)
+        info.host, info.request_id, info.trusted = host, self.request_id, self.trusted
         return info
 
 
-def direct(address: str, proto: bytes = b"http", subject: bytes = b"") -> ClientInfo:
+def direct_client(address: str, proto: bytes = b"http", subject: bytes = b"") -> ClientInfo:
     """Return the client info for a connection's direct peer."""
     chain = b"unknown" if address == UNIX else address.encode()
     return ClientInfo(address, chain, proto, subject)
 
 
-def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
+def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks) -> ClientInfo:
     """Return the client info for a request from the trusted proxy `client`, given its headers."""
-    chain = b", ".join(field_values(block, b"x-forwarded-for"))
+    chain = b", ".join(header_values(block, b"x-forwarded-for"))
     address = client.address
     entries = chain.decode("latin-1").rsplit(",", HOPS_MAX) if chain else []
-    rewritten, trusted = False, address in trust
-    for place in range(len(entries) - 1, max(len(entries) - HOPS_MAX, 0) - 1, -1):
+    rewritten, trusted = False, address in trusted_proxies
+    for index in range(len(entries) - 1, max(len(entries) - HOPS_MAX, 0) - 1, -1):
         if not trusted:
             break
-        entry = entries[place].strip(" \t")
-        parsed = _address(entry)
+        entry = entries[index].strip(" \t")
+        parsed = _parse_entry(entry)
         if parsed is None:
             break  # Entries to the left of an invalid one could be forged.
-        address = named = str(parsed)
-        trusted = trust.has_address(parsed)
-        if named != entry:
+        address = canonical = str(parsed)
+        trusted = trusted_proxies.has_address(parsed)
+        if canonical != entry:
             # Azure's gateway writes `203.0.113.5:4711`. Many backends treat that whole string as
             # the address, and would see a new client for each connection.
-            entries[place] = f" {named}" if place else named
+            entries[index] = f" {canonical}" if index else canonical
             rewritten = True
     if rewritten:
         chain = ",".join(entries).encode("latin-1")
-    proto = _one(block, b"x-forwarded-proto", _PROTO) or client.proto
-    chain = (chain + b", " if chain else b"") + client.chain
+    proto = _single_header_value(block, b"x-forwarded-proto", _PROTO) or client.proto
+    chain = (chain + b", " if chain else b"") + client.forwarded_for
     info = ClientInfo(address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.subject)
-    info.host = _one(block, b"x-forwarded-host", _HOST)
-    info.request_id = _one(block, b"x-request-id", _REQUEST_ID)
-    info.believed = True
+    info.host = _single_header_value(block, b"x-forwarded-host", _HOST)
+    info.request_id = _single_header_value(block, b"x-request-id", _REQUEST_ID)
+    info.trusted = True
     return info
 
 
-def _address(entry: str) -> IPv4Address | IPv6Address | None:
+def _parse_entry(entry: str) -> IPv4Address | IPv6Address | None:
     """Return an entry's address without its port, or None if it is not an address."""
     if len(entry) > ENTRY_CHARS_MAX:
         return None
@@ -113,12 +120,12 @@ def _address(entry: str) -> IPv4Address | IPv6Address | None:
     if port is not None:
         entry = port[1] or port[2]
     try:
-        return client_ip(entry)
+        return parse_client_ip(entry)
     except ValueError:
         return None
 
 
-def _one(block: bytes, name: bytes, form: re.Pattern[bytes]) -> bytes | None:
-    """Return a header's value if it occurs exactly once and matches `form`, otherwise None."""
-    values = field_values(block, name)
-    return values[0] if len(values) == 1 and form.fullmatch(values[0]) else None
+def _single_header_value(block: bytes, name: bytes, pattern: re.Pattern[bytes]) -> bytes | None:
+    """Return a header's value if it occurs exactly once and matches `pattern`, otherwise None."""
+    values = header_values(block, name)
+    return values[0] if len(values) == 1 and pattern.fullmatch(values[0]) else None

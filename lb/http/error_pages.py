@@ -11,15 +11,15 @@ from lb.http.local_reply import REASONS, Reply
 CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
 
 
-def on_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
+def render_error_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
     """Return `reply` with the template `page` as its body. Substituted values are HTML-escaped."""
-    for word, value in (
+    for placeholder, value in (
         ("{status}", str(reply.status)),
         ("{reason}", REASONS.get(reply.status, b"").decode()),
         ("{id}", request_id),
         ("{upstream}", upstream),
         ("{detail}", reply.detail),  # Last, because it may contain client input.
     ):
-        if word in page:
-            page = page.replace(word, escape(value))
+        if placeholder in page:
+            page = page.replace(placeholder, escape(value))
     return replace(reply, headers=(*reply.headers, CONTENT_TYPE), body=page)

@@ -20,14 +20,14 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from lb.http.paths import normalise
-from lb.http.routing import Headers, Router, host_fits, path_fits
-from lb.http.static_paths import CODINGS, INDEX, PAGE, prefix_of
-from lb.http.target import split_absolute
+from lb.http.paths import normalise_path
+from lb.http.routing import HeaderLookup, Router, host_matches, path_matches
+from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
+from lb.http.target import split_absolute_target
 from lb.model import Files, Listener, PluginUse, Route, WorkerConfig
 
 # Bundled plugins that do not control access. Any other plugin is assumed to.
-NOT_GUARDS: Final = frozenset((
+NON_AUTH_PLUGINS: Final = frozenset((
     "compress", "cors", "fault", "headers", "mirror", "rate_limit", "redirect", "request_id",
     "rewrite", "sticky", "trace",
 ))  # fmt: skip
@@ -40,11 +40,11 @@ class FileRequest:
 
     __slots__ = ("headers", "host", "method", "path")
 
-    def __init__(self, host: str, target: str, method: str, headers: Headers) -> None:
+    def __init__(self, host: str, target: str, method: str, headers: HeaderLookup) -> None:
         if target[:1] != "/":
-            target = split_absolute(target.encode())[1].decode()
+            target = split_absolute_target(target.encode())[1].decode()
         self.host = host
-        self.path = _canonical(normalise(target))
+        self.path = _canonical_path(normalise_path(target))
         self.method = method
         self.headers = headers
 
@@ -53,17 +53,17 @@ class GuardTable:
     """The routes of one config, with paths in the one spelling that file URLs are given here."""
 
     def __init__(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
-        self._routes = [_respelled(route) for route in config.routes]
+        self._routes = [_with_canonical_path(route) for route in config.routes]
         self._router = Router(self._routes, listeners, ())
         self._plugins = {each.name: (*config.plugins, *each.plugins) for each in listeners}
 
     def for_route(self, listener: str, route: Route) -> FileGuards | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
         routes = [each for each in self._routes if listener in (each.listeners or (listener,))]
-        if not any(each.files is None or _asks_more(each, route) for each in routes):
+        if not any(each.files is None or _has_extra_auth_plugin(each, route) for each in routes):
             return None
         plugins = (*self._plugins.get(listener, ()), *route.plugins)
-        return FileGuards(self._router, listener, _respelled(route), routes, plugins)
+        return FileGuards(self._router, listener, _with_canonical_path(route), routes, plugins)
 
 
 class FileGuards:
@@ -82,9 +82,9 @@ class FileGuards:
         self._router = router
         self._listener = listener
         self._route = route
-        roots = self._roots = _roots(files)
+        roots = self._roots = _root_paths(files)
         # Each route that may serve the same files, once for each path of its directory.
-        mounts = [(each, root) for each in routes if each.files for root in _roots(each.files)]
+        mounts = [(each, root) for each in routes if each.files for root in _root_paths(each.files)]
         self._mounts = [
             (each, root)
             for each, root in mounts
@@ -92,10 +92,11 @@ class FileGuards:
         ]
         uses = [json.loads(use.settings) for use in plugins if use.plugin == "rewrite"]
         self._rewrites = [
-            (_prefix(each.get("strip_prefix")), _prefix(each.get("add_prefix"))) for each in uses
+            (_canonical_prefix(each.get("strip_prefix")), _canonical_prefix(each.get("add_prefix")))
+            for each in uses
         ]
 
-    def guard_of(self, request: FileRequest, name: str, real: str, suffix: str) -> Route | None:
+    def find_guard(self, request: FileRequest, name: str, real: str, suffix: str) -> Route | None:
         """
         Return the route that forbids sending a file in response to `request`, or None.
 
@@ -105,72 +106,80 @@ class FileGuards:
             real: The same without symlinks; absolute if that is outside the directory.
             suffix: What was appended to the requested name to find the file, such as ".html".
         """
-        urls = self._urls(request.host, name, real)
+        urls = self._file_urls(request.host, name, real)
         for strip, add in reversed(self._rewrites):
-            for url, top in list(urls.items()):
+            for url, base_url in list(urls.items()):
                 if url.startswith(add + "/"):
-                    urls.setdefault(strip + url[len(add) :], top)
+                    urls.setdefault(strip + url[len(add) :], base_url)
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
-        urls.setdefault(request.path + suffix, prefix_of(self._route.path))
-        for url, top in urls.items():
-            guard = self._guard_at(request, url, top)
+        urls.setdefault(request.path + suffix, mount_prefix(self._route.path))
+        for url, base_url in urls.items():
+            guard = self._find_guard_for_url(request, url, base_url)
             if guard is not None:
                 return guard
         return None
 
-    def _urls(self, host: str, name: str, real: str) -> dict[str, str]:
+    def _file_urls(self, host: str, name: str, real: str) -> dict[str, str]:
         """Map the file's URL under each route that serves it to this directory's URL there."""
-        places = [root + each for root in self._roots for each in (name, real) if each[:1] != "/"]
+        file_paths = [
+            root + each for root in self._roots for each in (name, real) if each[:1] != "/"
+        ]
         if real[:1] == "/":
-            places.append(real)
+            file_paths.append(real)
         urls: dict[str, str] = {}
         for mount, root in self._mounts:
-            if mount.hosts and not any(host_fits(each, host) for each in mount.hosts):
+            if mount.hosts and not any(host_matches(each, host) for each in mount.hosts):
                 continue
-            prefix = prefix_of(mount.path)
+            prefix = mount_prefix(mount.path)
             above = [each[len(root) - 1 : -1] for each in self._roots if each.startswith(root)]
-            top = prefix + _encoded(above[0]) if above else prefix_of(self._route.path)
-            for place in places:
-                if place.startswith(root):
-                    url = prefix + _encoded(place[len(root) - 1 :])
-                    if mount.name == self._route.name or path_fits(mount.path, url):
-                        urls.setdefault(url, top)
+            base_url = (
+                prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.path)
+            )
+            for file_path in file_paths:
+                if file_path.startswith(root):
+                    url = prefix + _percent_encode(file_path[len(root) - 1 :])
+                    if mount.name == self._route.name or path_matches(mount.path, url):
+                        urls.setdefault(url, base_url)
         return urls
 
-    def _guard_at(self, request: FileRequest, url: str, top: str) -> Route | None:
+    def _find_guard_for_url(self, request: FileRequest, url: str, base_url: str) -> Route | None:
         """Return a guard of the file whose own URL is `url`, under that or a shorter URL."""
-        aliases = _aliases(url)
+        aliases = _url_aliases(url)
         for alias in aliases:
             # A regular expression may expect the percent-encoded spelling.
             for path in dict.fromkeys((alias, quote(alias, safe="/%"))):
                 for method in dict.fromkeys((request.method, "GET")):
-                    other = self._other_route(request, path, method)
+                    other = self._find_other_route(request, path, method)
                     if (
                         other is not None
-                        and self._restricts(other, path, aliases, exact=alias == url)
-                        and not self._is_exception(other, request, method, top)
+                        and self._restricts_access(other, path, aliases, exact=alias == url)
+                        and not self._overrides_guard(other, request, method, base_url)
                     ):
                         return other
         return None
 
-    def _other_route(self, request: FileRequest, path: str, method: str) -> Route | None:
+    def _find_other_route(self, request: FileRequest, path: str, method: str) -> Route | None:
         """Return the route of `path`, unless that is the serving route."""
         found = self._router.find(self._listener, request.host, path, method, request.headers).route
         return None if found is None or found.name == self._route.name else found
 
-    def _is_exception(self, guard: Route, request: FileRequest, method: str, top: str) -> bool:
-        """Whether the serving route, whose directory has the URL `top`, overrides `guard`."""
-        if path_fits(guard.path, request.path):
-            return self._other_route(request, request.path, method) is None
-        return path_fits(guard.path, top + _ANY_NAME)
+    def _overrides_guard(
+        self, guard: Route, request: FileRequest, method: str, base_url: str
+    ) -> bool:
+        """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
+        if path_matches(guard.path, request.path):
+            return self._find_other_route(request, request.path, method) is None
+        return path_matches(guard.path, base_url + _ANY_NAME)
 
-    def _restricts(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
+    def _restricts_access(
+        self, other: Route, path: str, aliases: list[str], *, exact: bool
+    ) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
-        if other.path == path + "/" and path + PAGE in aliases:
+        if other.path == path + "/" and path + HTML_SUFFIX in aliases:
             return False  # "/admin/" means the directory, and not admin.html.
-        if _asks_more(other, self._route):
+        if _has_extra_auth_plugin(other, self._route):
             return True
-        if other.files is not None or _redirects(other, path):
+        if other.files is not None or _is_redirected(other, path):
             return False
         respond = other.respond
         if respond is None:
@@ -180,57 +189,57 @@ class FileGuards:
         return exact or respond.status >= 400
 
 
-def _asks_more(other: Route, route: Route) -> bool:
+def _has_extra_auth_plugin(other: Route, route: Route) -> bool:
     """Whether `other` has a plugin that may control access and that `route` does not have."""
     passed = [(use.plugin, use.settings) for use in route.plugins]
     return any(
-        use.plugin not in NOT_GUARDS and (use.plugin, use.settings) not in passed
+        use.plugin not in NON_AUTH_PLUGINS and (use.plugin, use.settings) not in passed
         for use in other.plugins
     )
 
 
-def _redirects(route: Route, path: str) -> bool:
+def _is_redirected(route: Route, path: str) -> bool:
     """Whether the `redirect` plugin answers for `path`, as it does to remove ".html" from URLs."""
     uses = [json.loads(use.settings) for use in route.plugins if use.plugin == "redirect"]
     patterns = [each.get("match") or "" for each in uses if each.get("to")]
     return any(re.search(pattern, path) for pattern in patterns)
 
 
-def _aliases(url: str) -> list[str]:
+def _url_aliases(url: str) -> list[str]:
     """Return a file's URL and the shorter ones that yield the same content."""
     found = [url]
     for _, extension in CODINGS:
         if url.endswith(extension):
             found.append(url.removesuffix(extension))
     plain = found[-1]
-    if plain.endswith(PAGE):
-        found.append(plain.removesuffix(PAGE))
+    if plain.endswith(HTML_SUFFIX):
+        found.append(plain.removesuffix(HTML_SUFFIX))
     if plain.endswith("/" + INDEX):
         directory = plain.removesuffix(INDEX)
         found += [directory, directory[:-1] or "/"]
     return found
 
 
-def _roots(files: Files) -> list[str]:
+def _root_paths(files: Files) -> list[str]:
     """Return the paths of a directory, as configured and as resolved, with a trailing slash."""
     paths = (files.folder, files.resolved or files.folder)
     return list(dict.fromkeys(each.rstrip("/") + "/" for each in paths))
 
 
-def _respelled(route: Route) -> Route:
+def _with_canonical_path(route: Route) -> Route:
     path = route.path
-    return route if path is None or path[0] == "~" else replace(route, path=_canonical(path))
+    return route if path is None or path[0] == "~" else replace(route, path=_canonical_path(path))
 
 
-def _prefix(path: str | None) -> str:
-    return _canonical(path or "").rstrip("/")
+def _canonical_prefix(path: str | None) -> str:
+    return _canonical_path(path or "").rstrip("/")
 
 
-def _canonical(path: str) -> str:
+def _canonical_path(path: str) -> str:
     """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
     parts = path.replace("%2f", "%2F").split("%2F")
     return "%2F".join(quote(unquote_to_bytes(part), safe=_LITERAL) for part in parts)
 
 
-def _encoded(name: str) -> str:
+def _percent_encode(name: str) -> str:
     return quote(name.encode(errors="surrogateescape"), safe=_LITERAL)

@@ -18,7 +18,7 @@ COOKIES_MAX: Final = 256  # Browsers store up to 180 cookies per site.
 COOKIE_NAMES_MAX: Final = 256  # Compiled patterns. The names come from the config.
 
 
-def list_items(values: list[bytes]) -> list[bytes]:
+def split_list_header(values: list[bytes]) -> list[bytes]:
     """
     Return the first `LIST_ITEMS_MAX` items of a comma-separated header, stripped and in lower case.
 
@@ -50,16 +50,16 @@ def split_cookies(values: list[str]) -> list[str]:
     return ";".join(values).split(";", COOKIES_MAX) if values else []
 
 
-def without_cookies(values: list[str], names: Collection[str]) -> str | None:
+def remove_cookies(values: list[str], names: Collection[str]) -> str | None:
     """
     Return one Cookie value without the cookies in `names`, or None if no cookie remains.
 
     The cookies after the first `COOKIES_MAX` are removed together if a name occurs among them.
     """
-    kept = [
+    remaining = [
         pair.strip()
         for pair in split_cookies(values)
         if pair.partition("=")[0].strip() not in names
         and not (";" in pair and any(name in pair for name in names))
     ]
-    return "; ".join(kept) if kept else None
+    return "; ".join(remaining) if remaining else None

@@ -28,7 +28,7 @@ HOP_BY_HOP: Final = frozenset(
     }
 )
 # Clients must not set these. The proxy generates most of them, and plugins the others.
-_OURS: Final = frozenset(
+_GENERATED: Final = frozenset(
     {
         b"forwarded",
         b"x-client-cert-subject",
@@ -52,15 +52,15 @@ _OTHER_PROTOS: Final = frozenset(
 )
 # CGI turns this into HTTP_PROXY, which some libraries use as their outbound proxy (httpoxy).
 _CGI_PROXY: Final = frozenset({b"proxy"})
-DROPPED_FROM_REQUEST: Final = HOP_BY_HOP | _OURS | _OTHER_PROTOS | _CGI_PROXY
+DROPPED_FROM_REQUEST: Final = HOP_BY_HOP | _GENERATED | _OTHER_PROTOS | _CGI_PROXY
 # These advertise a backend's own ports (RFC 7838), so clients would bypass the proxy. Plugins may
 # set them.
-_LEADS_PAST_US: Final = frozenset({b"alt-svc", b"alternate-protocol"})
-ENDS_HERE: Final = HOP_BY_HOP | _LEADS_PAST_US  # Dropped from responses.
+_ALT_SERVICES: Final = frozenset({b"alt-svc", b"alternate-protocol"})
+DROPPED_FROM_RESPONSE: Final = HOP_BY_HOP | _ALT_SERVICES  # Dropped from responses.
 
 # Prefixes that are used only for identity headers. They must not match headers that legitimate
 # clients send, such as X-User-Id (Rocket.Chat), X-Auth-User (Swift) or X-Client-Data (Chrome).
-FAMILIES: Final = (
+IDENTITY_PREFIXES: Final = (
     b"mellon-",  # SAML
     b"oidc-claim-",  # mod_auth_openidc
     b"remote-",  # Authelia
@@ -101,12 +101,12 @@ _ADDRESSES: Final = frozenset(
     b" x-original-remote-addr".split()
 )
 # Headers that override the request's path, host or scheme: IIS, Symfony, Laminas, gunicorn.
-_PLACES: Final = frozenset(
+_URL_OVERRIDES: Final = frozenset(
     b"x-original-host x-original-uri x-original-url x-rewrite-url x-script-name script-name"
     b" path-info x-host x-http-host-override x-original-prefix x-ingress-path x-url-scheme"
     b" x-arr-ssl x-original-method x-original-proto x-original-scheme".split()
 )
-NAMES: Final = frozenset(
+IDENTITY_HEADERS: Final = frozenset(
     # Certificates: RFC 9440, ingress-nginx, Azure.
     b"client-cert client-cert-chain ssl-client-cert ssl-client-verify ssl-client-subject-dn"
     b" ssl-client-issuer-dn ssl-client-s-dn ssl-client-i-dn ssl-client-dn ssl-client-serial"
@@ -119,45 +119,45 @@ NAMES: Final = frozenset(
     b" shib-identity-provider"
     # Markers of internal requests, and sendfile controls: Envoy, Next.js, Rack.
     b" x-envoy-internal x-middleware-subrequest x-sendfile-type x-accel-mapping".split()
-).union(_ADDRESSES, _PLACES)
+).union(_ADDRESSES, _URL_OVERRIDES)
 # Members of the prefix families that give the original URL or the client address.
-_FORWARDED_PLACES: Final = re.compile(
+_FORWARDED_URL: Final = re.compile(
     rb"x-forwarded-(?:host|path|port|prefix|proto|scheme|server|ssl|uri|url|method)"
 )
 _FORWARDED_ADDRESSES: Final = re.compile(
     rb"x-forwarded-for|remote-(?:addr|port)|x-remote-(?:addr|ip)"
 )
 # Prefixes indexed by first letter, so that most names are compared with one prefix at most.
-_FAMILIES_OF: Final = {
-    first: tuple(family for family in FAMILIES if family[:1] == first)
-    for first in {family[:1] for family in FAMILIES}
+_PREFIXES_BY_INITIAL: Final = {
+    first: tuple(family for family in IDENTITY_PREFIXES if family[:1] == first)
+    for first in {family[:1] for family in IDENTITY_PREFIXES}
 }
 _FOLDING: Final = bytes(
     byte if byte in b"0123456789abcdefghijklmnopqrstuvwxyz" else ord("-") for byte in range(256)
 )
 
 
-def tells_who(name: bytes) -> bool:
+def is_identity_header(name: bytes) -> bool:
     """Whether a lower-case name is an identity header."""
-    return name in NAMES or name.startswith(_FAMILIES_OF.get(name[:1], ()))
+    return name in IDENTITY_HEADERS or name.startswith(_PREFIXES_BY_INITIAL.get(name[:1], ()))
 
 
-def tells_user(name: bytes) -> bool:
+def is_user_header(name: bytes) -> bool:
     """Whether a lower-case name is an identity header for a user, not for an address or a URL."""
     return (
-        tells_who(name)
+        is_identity_header(name)
         and name not in _ADDRESSES
-        and not tells_place(name)
+        and not is_url_override_header(name)
         and _FORWARDED_ADDRESSES.fullmatch(name) is None
     )
 
 
-def tells_place(name: bytes) -> bool:
+def is_url_override_header(name: bytes) -> bool:
     """Whether a lower-case name is a header that overrides the request's URL or method."""
-    return name in _PLACES or _FORWARDED_PLACES.fullmatch(name) is not None
+    return name in _URL_OVERRIDES or _FORWARDED_URL.fullmatch(name) is not None
 
 
-def folded(name: bytes) -> bytes:
+def fold_name(name: bytes) -> bytes:
     """
     Replace the punctuation in a lower-case header name with `-`.
 

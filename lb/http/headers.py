@@ -10,17 +10,17 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from lb.http.header_policy import folded
-from lb.http.message import ANY_NAME, NAMES_KEPT_MAX, bit_of, field_values
+from lb.http.header_policy import fold_name
+from lb.http.message import ANY_NAME, NAMES_CACHED_MAX, header_values, name_bit
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
 _COLON: Final = 0x3A
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_ODD_NAME: Final = re.compile(rb"\r\n[0-9A-Za-z-]*+[^0-9A-Za-z:\r-]")
+_AMBIGUOUS_NAME: Final = re.compile(rb"\r\n[0-9A-Za-z-]*+[^0-9A-Za-z:\r-]")
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
-FRAMING: Final = frozenset(
+FRAMING_HEADERS: Final = frozenset(
     {
         "connection",
         "content-length",
@@ -37,9 +37,9 @@ FRAMING: Final = frozenset(
     }
 )
 """Headers that frame or route a message. Plugins may read them, but only the proxy writes them."""
-FRAMING_OF_RESPONSES: Final = FRAMING - {"via"}
+RESPONSE_READ_ONLY: Final = FRAMING_HEADERS - {"via"}
 """The same for responses. The proxy adds no Via to a response, so plugins may change it."""
-OURS: Final = frozenset(
+GENERATED_HEADERS: Final = frozenset(
     {
         "x-client-cert-subject",
         "x-forwarded-for",
@@ -51,7 +51,7 @@ OURS: Final = frozenset(
 )
 """Headers that the proxy generates. A client's own values are dropped; see `ClientInfo`."""
 
-OF_REQUESTS: Final = FRAMING | OURS
+REQUEST_READ_ONLY: Final = FRAMING_HEADERS | GENERATED_HEADERS
 
 
 class Headers:
@@ -63,13 +63,13 @@ class Headers:
     them.
     """
 
-    __slots__ = ("_block", "_names", "_odd", "_owned", "changed", "claimed", "kept")
+    __slots__ = ("_ambiguous", "_block", "_names", "_read_only", "changed", "claimed", "forwarded")
 
     def __init__(
         self,
         block: bytes,
-        kept: bytes,
-        owned: frozenset[str] = OF_REQUESTS,
+        forwarded: bytes,
+        read_only: frozenset[str] = REQUEST_READ_ONLY,
         plain: bool = False,
         names: i64 = ANY_NAME,
     ) -> None:
@@ -78,16 +78,16 @@ class Headers:
 
         Args:
             block: All received lines, each preceded by CRLF.
-            kept: The lines to forward, in the same format.
-            owned: The lower-case names that cannot be changed.
+            forwarded: The lines to forward, in the same format.
+            read_only: The lower-case names that cannot be changed.
             plain: No name can be mistaken for another, as X_Name for X-Name.
-            names: The `bit_of` mask of the names that may be in `kept`.
+            names: The `name_bit` mask of the names that may be in `forwarded`.
         """
         self._block = block
-        self._owned = owned
-        self._odd = False if plain else None
+        self._read_only = read_only
+        self._ambiguous = False if plain else None
         self._names: i64 = names
-        self.kept = kept
+        self.forwarded = forwarded
         self.changed = False
         self.claimed: tuple[str, ...] = ()  # Names that were set or removed, even if absent.
 
@@ -99,10 +99,10 @@ class Headers:
     def all(self, name: str) -> list[str]:
         """Return all values of a header, in order."""
         lower = name.lower()
-        if lower in FRAMING and lower in self._owned:
-            values = field_values(self._block, lower.encode("latin-1"))
+        if lower in FRAMING_HEADERS and lower in self._read_only:
+            values = header_values(self._block, lower.encode("latin-1"))
         else:
-            values = [_value_of(self.kept[at:end]) for at, end in self._places(lower)]
+            values = [_line_value(self.forwarded[at:end]) for at, end in self._find_lines(lower)]
         return [value.decode("latin-1") for value in values]
 
     def __contains__(self, name: str) -> bool:
@@ -111,151 +111,162 @@ class Headers:
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
         """Yield the name and value of each forwarded header, in order."""
-        for line in self.kept.split(b"\r\n")[1:]:
-            yield line.partition(b":")[0].decode("latin-1"), _value_of(line).decode("latin-1")
+        for line in self.forwarded.split(b"\r\n")[1:]:
+            yield line.partition(b":")[0].decode("latin-1"), _line_value(line).decode("latin-1")
 
     def set(self, name: str, value: str) -> None:
         """Replace all values of a header with `value`, or add the header if it is missing."""
-        field = self._claim(name)
-        line = field.line(value)
-        places = self._places(field.lower) if self._names & field.bit else None
-        if places:
-            self._write(places, [line])
+        field = self._claim_name(name)
+        line = field.format_line(value)
+        spans = self._find_lines(field.lower) if self._names & field.bit else None
+        if spans:
+            self._replace_lines(spans, [line])
         else:
-            self._add(field, line)
+            self._append_line(field, line)
 
     def append(self, name: str, value: str) -> None:
         """Add a header at the end, keeping any existing values."""
-        field = self._claim(name)
-        self._add(field, field.line(value))
+        field = self._claim_name(name)
+        self._append_line(field, field.format_line(value))
 
     def remove(self, name: str) -> None:
         """Remove all headers with this name."""
-        self._write(self._places(self._claim(name).lower), [])
+        self._replace_lines(self._find_lines(self._claim_name(name).lower), [])
 
     def rename(self, name: str, to: str) -> None:
         """Rename all headers with this name, keeping their positions."""
-        old, new = self._claim(name), self._claim(to)
+        old, new = self._claim_name(name), self._claim_name(to)
         self._names |= new.bit
-        places = self._places(old.lower)
-        self._write(places, [new.begins + _value_of(self.kept[at:end]) for at, end in places])
+        spans = self._find_lines(old.lower)
+        self._replace_lines(
+            spans, [new.prefix + _line_value(self.forwarded[at:end]) for at, end in spans]
+        )
 
-    def _places(self, name: str) -> list[tuple[int, int]]:
-        """Return the start and end offsets in `kept` of the lines with this lower-case name."""
-        places: list[tuple[int, int]] = []
-        if not self._names & _bit(name):  # The common case, and faster than a search.
-            return places
-        kept, wanted = self.kept, name.encode("latin-1", "replace")  # No header name contains `?`.
-        if b"\r\n%b:" % wanted not in kept.lower():
-            return places
+    def _find_lines(self, name: str) -> list[tuple[int, int]]:
+        """
+        Return the start and end offsets in `forwarded` of the lines with this lower-case name.
+        """
+        spans: list[tuple[int, int]] = []
+        if not self._names & _name_mask(name):  # The common case, and faster than a search.
+            return spans
+        forwarded, wanted = (
+            self.forwarded,
+            name.encode("latin-1", "replace"),
+        )  # No header name contains `?`.
+        if b"\r\n%b:" % wanted not in forwarded.lower():
+            return spans
         at: i64 = 0
-        size: i64 = len(kept)
+        size: i64 = len(forwarded)
         past_name: i64 = len(wanted) + 2
         while at < size:
-            end: i64 = kept.find(b"\r", at + 2)
+            end: i64 = forwarded.find(b"\r", at + 2)
             end = size if end < 0 else end
             colon = at + past_name
-            if colon < end and kept[colon] == _COLON and kept[at + 2 : colon].lower() == wanted:
-                places.append((int(at), int(end)))
+            if (
+                colon < end
+                and forwarded[colon] == _COLON
+                and forwarded[at + 2 : colon].lower() == wanted
+            ):
+                spans.append((int(at), int(end)))
             at = end
-        return places
+        return spans
 
-    def _add(self, field: _Name, line: bytes) -> None:
-        self.kept += line
+    def _append_line(self, field: _HeaderName, line: bytes) -> None:
+        self.forwarded += line
         self._names |= field.bit
         self.changed = True
 
-    def _write(self, places: list[tuple[int, int]], lines: list[bytes]) -> None:
-        """Replace the first `places` with `lines`, and delete the remaining places."""
-        if not places:
+    def _replace_lines(self, spans: list[tuple[int, int]], lines: list[bytes]) -> None:
+        """Replace the first `spans` with `lines`, and delete the remaining places."""
+        if not spans:
             return
         pieces = []
         after = 0
-        for number, (at, end) in enumerate(places):
-            pieces.append(self.kept[after:at])
+        for number, (at, end) in enumerate(spans):
+            pieces.append(self.forwarded[after:at])
             pieces += lines[number : number + 1]
             after = end
-        pieces.append(self.kept[after:])
-        self.kept = b"".join(pieces)
+        pieces.append(self.forwarded[after:])
+        self.forwarded = b"".join(pieces)
         self.changed = True
 
-    def _claim(self, name: str) -> _Name:
+    def _claim_name(self, name: str) -> _HeaderName:
         """
         Reserve a name and drop its look-alikes. Raise ValueError if it is invalid or read-only.
         """
-        field = _names.get(name) or _remember(name)
-        if field.lower in self._owned:
+        field = _names.get(name) or _cache_name(name)
+        if field.lower in self._read_only:
             raise ValueError(f"{name} cannot be changed, because Accord manages this header")
         self.claimed += (field.lower,)
-        if self._has_odd_names():
-            self._drop_doubles(field.lower)
+        if self._has_ambiguous_names():
+            self._drop_lookalikes(field.lower)
         return field
 
-    def _has_odd_names(self) -> bool:
+    def _has_ambiguous_names(self) -> bool:
         """Whether a backend could mistake any name for another, such as X.User for X-User."""
-        if self._odd is None:
-            self._odd = _ODD_NAME.search(self.kept) is not None
-        return self._odd
+        if self._ambiguous is None:
+            self._ambiguous = _AMBIGUOUS_NAME.search(self.forwarded) is not None
+        return self._ambiguous
 
-    def _drop_doubles(self, name: str) -> None:
+    def _drop_lookalikes(self, name: str) -> None:
         """Remove the headers that a backend could mistake for `name`."""
         own = name.encode()
-        plain = folded(own)
-        lines = self.kept.split(b"\r\n")
-        kept = [
+        plain = fold_name(own)
+        lines = self.forwarded.split(b"\r\n")
+        forwarded = [
             line
             for line in lines
             if line.find(b":") != len(own)
             or (other := line[: len(own)].lower()) == own
-            or folded(other) != plain
+            or fold_name(other) != plain
         ]
-        if len(kept) < len(lines):
-            self.kept = b"\r\n".join(kept)
+        if len(forwarded) < len(lines):
+            self.forwarded = b"\r\n".join(forwarded)
             self.changed = True
 
 
-class _Name:
+class _HeaderName:
     """A validated header name. The constructor raises ValueError if the name is invalid."""
 
-    __slots__ = ("begins", "bit", "lower")
+    __slots__ = ("bit", "lower", "prefix")
 
     def __init__(self, name: str) -> None:
         if _NAME.fullmatch(name) is None:
             raise ValueError(f"{name!r} is not a valid header name")
         self.lower = name.lower()
-        self.bit: i64 = _bit(self.lower)
-        self.begins = f"\r\n{name}: ".encode()
+        self.bit: i64 = _name_mask(self.lower)
+        self.prefix = f"\r\n{name}: ".encode()
 
-    def line(self, value: str) -> bytes:
+    def format_line(self, value: str) -> bytes:
         """Return the header line for `value`. Raise ValueError if the value is invalid."""
         if not (value.isascii() and value.isprintable()) and _VALUE.fullmatch(value) is None:
-            name = self.begins[2:-2].decode()
+            name = self.prefix[2:-2].decode()
             raise ValueError(
                 f"the value of {name} contains a character that is not allowed in a header"
             )
         # Strip only spaces and tabs. Other Latin-1 whitespace bytes occur inside UTF-8 characters.
-        return self.begins + value.strip(" \t").encode("latin-1")
+        return self.prefix + value.strip(" \t").encode("latin-1")
 
 
-_names: Final[dict[str, _Name]] = {}  # Memo of validated names.
+_names: Final[dict[str, _HeaderName]] = {}  # Memo of validated names.
 
 
-def _remember(name: str) -> _Name:
-    if len(_names) >= NAMES_KEPT_MAX:
+def _cache_name(name: str) -> _HeaderName:
+    if len(_names) >= NAMES_CACHED_MAX:
         _names.clear()
-    field = _names[name] = _Name(name)
+    field = _names[name] = _HeaderName(name)
     return field
 
 
-def _bit(lower: str) -> i64:
-    """Return the `bit_of` hash of a name, or all bits for an empty name."""
-    return bit_of(ord(lower[0]), len(lower)) if lower else ANY_NAME
+def _name_mask(lower: str) -> i64:
+    """Return the `name_bit` hash of a name, or all bits for an empty name."""
+    return name_bit(ord(lower[0]), len(lower)) if lower else ANY_NAME
 
 
-def can_be_field(name: str, value: str) -> bool:
+def is_valid_header(name: str, value: str) -> bool:
     """Whether a header name and value are syntactically valid (RFC 9110 5.1 and 5.5)."""
     return _NAME.fullmatch(name) is not None and _VALUE.fullmatch(value) is not None
 
 
-def _value_of(line: bytes) -> bytes:
+def _line_value(line: bytes) -> bytes:
     return line.partition(b":")[2].strip(b" \t")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from lb.http.message import RequestHead, field_values
+from lb.http.message import RequestHead, header_values
 
 REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 RETRY_AFTER_S: Final = 1
@@ -66,7 +66,7 @@ class Reply:
 NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
 
 
-def ends_events(reply: Reply, head: RequestHead) -> bool:
+def would_stop_event_source(reply: Reply, head: RequestHead) -> bool:
     """
     Whether sending this error would permanently stop a browser's EventSource.
 
@@ -77,14 +77,14 @@ def ends_events(reply: Reply, head: RequestHead) -> bool:
         reply.status in (502, 503, 504)
         and reply.outcome != "ok"
         and head.method == b"GET"
-        and field_values(head.fields.block, b"accept") == [b"text/event-stream"]
+        and header_values(head.fields.block, b"accept") == [b"text/event-stream"]
     )
 
 
-def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
+def render_reply(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
     """Serialise a complete response. `name` identifies this instance in Proxy-Status."""
     reason = REASONS.get(reply.status, b"Unknown")
-    body = body_of(reply)
+    body = reply_body(reply)
     given = {key.lower() for key, _ in reply.headers}
     lines = [b"HTTP/1.1 %d %b" % (reply.status, reason)]
     if "date" not in given:
@@ -92,7 +92,7 @@ def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes
     lines += [f"{key}: {value}".encode("latin-1") for key, value in reply.headers]
     if reply.outcome != "ok":
         error = PROXY_ERRORS.get(reply.outcome, "proxy_internal_error").encode()
-        details = b'; details="%b"' % _quoted(reply) if reply.detail else b""
+        details = b'; details="%b"' % _escape_detail(reply) if reply.detail else b""
         lines.append(b"Proxy-Status: %b; error=%b%b" % (name, error, details))
     if reply.status >= 400 and reply.outcome != "ok" and "cache-control" not in given:
         lines.append(b"Cache-Control: no-store")  # Caches may otherwise store a 404 indefinitely.
@@ -113,7 +113,7 @@ def has_body(reply: Reply, method: bytes) -> bool:
     return method != b"HEAD" and reply.status not in BODILESS
 
 
-def body_of(reply: Reply) -> bytes:
+def reply_body(reply: Reply) -> bytes:
     """Return the body of `reply`. The default is its status, reason phrase and detail."""
     if reply.body is not None:
         return reply.body if isinstance(reply.body, bytes) else reply.body.encode()
@@ -121,7 +121,7 @@ def body_of(reply: Reply) -> bytes:
     return text + (b": " + reply.detail.encode() if reply.detail else b"") + b"\n"
 
 
-def _quoted(reply: Reply) -> bytes:
+def _escape_detail(reply: Reply) -> bytes:
     """Escape the detail for use inside a Structured Field string (RFC 8941 3.3.3)."""
     plain = reply.detail.encode("ascii", "replace")
     safe = bytes(octet if 0x20 <= octet <= 0x7E else 0x3F for octet in plain)

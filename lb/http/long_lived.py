@@ -11,32 +11,32 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from lb.http.header_lists import list_items
-from lb.http.message import RequestHead, ResponseHead, field_values
+from lb.http.header_lists import split_list_header
+from lb.http.message import RequestHead, ResponseHead, header_values
 
 MEDIA_TYPE_BYTES_MAX: Final = 256  # Bytes examined per media type, including parameters.
 PATH_TAIL_MAX: Final = 512  # Bytes at the end of a path that are searched for a well-known API.
 
 # Media types for streams of messages or events.
-_MESSAGES: Final = re.compile(
+_STREAM_TYPES: Final = re.compile(
     rb"(?:(?:text|application)/(?:x-)?(?:dom-)?event-stream|multipart/(?:x-mixed-replace|mixed)|application/(?:grpc|connect\+"
     rb"|vnd\.amazon\.eventstream|vnd\.docker\.|stream\+json|(?:[\w.-]+\+)?(?:x-)?(?:json|cbor)-seq)"
     rb"|(?:application|text)/(?:[\w.-]+\+)?(?:x-)?(?:[nl]d-?json|json-?l|json-stream"
     rb"|concat(?:enated)?-json)"
     rb"|(?:application|text)/[^\r,]*;[ \t]*stream=watch)"
 )
-_WAITS: Final = re.compile(rb"wait=(?<!\wwait=)")
-_FOLLOWS: Final = re.compile(rb"&(?:watch|follow)=(?:1|[Tt]rue)(?:&|\Z)")
-_DOCKERS: Final = re.compile(
+_PREFER_WAIT: Final = re.compile(rb"wait=(?<!\wwait=)")
+_WATCH_QUERY: Final = re.compile(rb"&(?:watch|follow)=(?:1|[Tt]rue)(?:&|\Z)")
+_DOCKER_PATHS: Final = re.compile(
     rb"/v\d+\.[\d.]+/(?:libpod/)?(?:events|build|containers/[^/]+/(?:attach|logs|stats|wait))\Z"
 )
-_CONSULS: Final = re.compile(rb"/v1/(?:kv/|health/|catalog/(?:services?|nodes?)(?:/|\Z))")
-_POLLED: Final = re.compile(
+_CONSUL_PATHS: Final = re.compile(rb"/v1/(?:kv/|health/|catalog/(?:services?|nodes?)(?:/|\Z))")
+_LONG_POLL_PATHS: Final = re.compile(
     rb"/(?:http-bind|bosh|cometd(?:/[\d.]+)?(?:/connect)?|longpolling/poll|api/v4/jobs/request)/?\Z"
 )
 # Path suffixes of LLM and other inference APIs, under any prefix: OpenAI, Anthropic, Ollama,
 # llama.cpp, vLLM, Hugging Face, Google, Amazon, KServe, LangGraph, Dify, Flowise and ElevenLabs.
-_MODELS: Final = re.compile(
+_INFERENCE_PATHS: Final = re.compile(
     rb"(?:/(?:completions?|complete|responses(?:/compact)?|(?:chat-|completion-)?messages"
     rb"|embeddings?|rerank(?:ing)?|infill|generate(?:[_/]stream)?|inference|ocr|pooling|classify|score"
     rb"|runs/(?:wait|stream)|workflows/run|text-to-speech/[^/]+(?:/stream)?"
@@ -49,49 +49,52 @@ _MODELS: Final = re.compile(
 )
 
 
-def brings_messages(head: ResponseHead) -> bool:
+def is_event_stream(head: ResponseHead) -> bool:
     """Whether a response's headers mark it as a stream of messages or events."""
-    lines = head.fields.kept
+    lines = head.fields.forwarded
     # With X-Accel-Buffering, an application can mark a response of any type as a stream.
-    return _names_messages(field_values(lines, b"content-type")) or b"no" in list_items(
-        field_values(lines, b"x-accel-buffering")
+    return _has_stream_type(header_values(lines, b"content-type")) or b"no" in split_list_header(
+        header_values(lines, b"x-accel-buffering")
     )
 
 
-def _names_messages(values: list[bytes]) -> bool:
-    return any(_MESSAGES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in list_items(values))
+def _has_stream_type(values: list[bytes]) -> bool:
+    return any(
+        _STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header(values)
+    )
 
 
-def may_pause(request: RequestHead, head: ResponseHead) -> bool:
+def is_streaming(request: RequestHead, head: ResponseHead) -> bool:
     """Whether a response body may be idle for long, as opposed to being a stalled download."""
-    return brings_messages(head) or (
-        head.fields.length < 0 and (follows(request.target) or _asks_a_model(request))
+    return is_event_stream(head) or (
+        head.fields.length < 0
+        and (is_watch_target(request.target) or _is_inference_request(request))
     )
 
 
-def may_be_late(request: RequestHead) -> bool:
+def is_long_poll(request: RequestHead) -> bool:
     """Whether the response head may be delayed until an event occurs or generation finishes."""
-    lines = request.fields.kept.lower()
+    lines = request.fields.forwarded.lower()
     return (
-        _names_messages(field_values(lines, b"accept"))
+        _has_stream_type(header_values(lines, b"accept"))
         or any(
             value.startswith((b"application/grpc", b"application/connect+"))
-            for value in field_values(lines, b"content-type")
+            for value in header_values(lines, b"content-type")
         )
         or b"\r\nconnect-protocol-version:" in lines
-        or any(_WAITS.search(value) for value in field_values(lines, b"prefer"))
+        or any(_PREFER_WAIT.search(value) for value in header_values(lines, b"prefer"))
         or b": microsoft signalr/" in lines  # SignalR may use any path, but clients name it.
-        or polls(request.target)
-        or _asks_a_model(request)
+        or is_long_poll_target(request.target)
+        or _is_inference_request(request)
     )
 
 
-def _asks_a_model(request: RequestHead) -> bool:
+def _is_inference_request(request: RequestHead) -> bool:
     path = request.target.partition(b"?")[0]
-    return request.method == b"POST" and _MODELS.search(path[-PATH_TAIL_MAX:]) is not None
+    return request.method == b"POST" and _INFERENCE_PATHS.search(path[-PATH_TAIL_MAX:]) is not None
 
 
-def follows(target: bytes) -> bool:
+def is_watch_target(target: bytes) -> bool:
     """
     Whether the target is a watch or follow request to Kubernetes, Docker, CouchDB or Syncthing.
 
@@ -101,15 +104,15 @@ def follows(target: bytes) -> bool:
     """
     path, _, query = target.partition(b"?")
     if b"/api/" in path or b"/apis/" in path:
-        return _FOLLOWS.search(b"&" + query) is not None
+        return _WATCH_QUERY.search(b"&" + query) is not None
     if path.endswith((b"/_changes", b"/_db_updates")):
         return b"&feed=" in b"&" + query
     if path.endswith((b"/rest/events", b"/rest/events/disk")):
         return b"&since=" in b"&" + query
-    return _DOCKERS.search(path[-PATH_TAIL_MAX:]) is not None
+    return _DOCKER_PATHS.search(path[-PATH_TAIL_MAX:]) is not None
 
 
-def polls(target: bytes) -> bool:
+def is_long_poll_target(target: bytes) -> bool:
     """
     Whether the target is a long-polling request to a well-known API.
 
@@ -118,7 +121,7 @@ def polls(target: bytes) -> bool:
     `index` for pagination, so it counts only together with `wait` or a Consul path.
     """
     path, _, query = target.partition(b"?")
-    if _POLLED.search(path[-PATH_TAIL_MAX:]):
+    if _LONG_POLL_PATHS.search(path[-PATH_TAIL_MAX:]):
         return True
     query = b"&" + query
     if b"/_" in path and b"&wait_for_" in query:
@@ -127,4 +130,4 @@ def polls(target: bytes) -> bool:
         return b"/_matrix/client/" in path and b"&timeout=" in query
     if b"/v1/" not in path or b"&index=" not in query:
         return False
-    return b"&wait=" in query or _CONSULS.search(path) is not None
+    return b"&wait=" in query or _CONSUL_PATHS.search(path) is not None

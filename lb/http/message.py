@@ -15,19 +15,21 @@ from lb.http.header_lists import find_cookie
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
-NAMES_KEPT_MAX: Final = 1024  # Header names whose rule is memoised.
-NAME_KEPT_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
+NAMES_CACHED_MAX: Final = 1024  # Header names whose rule is memoised.
+NAME_CACHED_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
-def bit_of(first: i64, length: i64) -> i64:
+def name_bit(first: i64, length: i64) -> i64:
     """Hash a header name to one of 64 bits, from its first byte (in either case) and its length."""
     return 1 << ((first & 31) + 7 * length & 63)
 
 
 REQUEST_FIELDS: Final = (
-    "block", "chunked", "claims", "close", "conditions", "expects_continue", "hops", "host", "kept",
-    "length", "login", "memo", "memo_key", "names", "plain", "te", "trailer", "upgrade", "via",
+    "block", "chunked", "identity", "close", "conditions", "expects_continue", "max_forwards",
+    "host", "forwarded",
+    "length", "auth_scheme", "memo", "memo_key", "names", "plain", "te",
+    "trailer", "upgrade", "via",
 )  # fmt: skip
 
 
@@ -35,9 +37,10 @@ class RequestFields:
     """
     The parsed header section of a request.
 
-    `length` is the Content-Length, or -1. `kept` holds the lines to forward, each preceded by CRLF,
-    without Host, Content-Length, Via and hop-by-hop headers. `claims` holds the identity headers,
-    which only a trusted proxy may send (see `identity`). `memo` is a cache for this object's owner.
+    `length` is the Content-Length, or -1. `forwarded` holds the lines to forward, each preceded by
+    CRLF, without Host, Content-Length, Via and hop-by-hop headers. `identity` holds the identity
+    headers, which only a trusted proxy may send (see `identity`). `memo` is a cache for this
+    object's owner.
     """
 
     __slots__ = REQUEST_FIELDS
@@ -49,33 +52,37 @@ class RequestFields:
         self.chunked = False
         self.close = False
         self.expects_continue = False
-        self.hops = -1  # Max-Forwards, or -1
+        self.max_forwards = -1  # Max-Forwards, or -1
         self.te = b""  # `trailers` if the client accepts them
         self.trailer = b""  # the Trailer header
-        self.login = b""  # the authentication scheme, if it is connection-based
+        self.auth_scheme = b""  # the authentication scheme, if it is connection-based
         self.upgrade = b""  # the lower-case protocol, if Connection also lists Upgrade
         self.via = b""
-        self.kept = b""
-        self.claims = b""
+        self.forwarded = b""
+        self.identity = b""
         self.conditions = block  # includes all `CONDITIONS` lines, and only those if `plain`
         self.memo = b""
         self.memo_key: object = None
         self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
-        self.names: i64 = ANY_NAME  # `bit_of` mask of `kept`; a clear bit means absent
+        self.names: i64 = ANY_NAME  # `name_bit` mask of `forwarded`; a clear bit means absent
 
-    def believe(self) -> None:
+    def trust_identity_headers(self) -> None:
         """Forward the identity headers too. Call this only on a connection from a trusted proxy."""
-        self.kept += self.claims
+        self.forwarded += self.identity
         self.names = ANY_NAME
-        self.claims = b""
+        self.identity = b""
 
     def copy(self) -> RequestFields:
         """Return a mutable copy. The original may be shared with the connection's next request."""
         fields = RequestFields(self.block)
-        fields.kept, fields.claims, fields.plain = self.kept, self.claims, self.plain
+        fields.forwarded, fields.identity, fields.plain = self.forwarded, self.identity, self.plain
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
-        fields.expects_continue, fields.hops, fields.te = self.expects_continue, self.hops, self.te
-        fields.host, fields.trailer, fields.login = self.host, self.trailer, self.login
+        fields.expects_continue, fields.max_forwards, fields.te = (
+            self.expects_continue,
+            self.max_forwards,
+            self.te,
+        )
+        fields.host, fields.trailer, fields.auth_scheme = self.host, self.trailer, self.auth_scheme
         fields.upgrade, fields.via, fields.conditions = self.upgrade, self.via, self.conditions
         return fields
 
@@ -84,23 +91,23 @@ class RequestHead:
     """
     A parsed and validated request head.
 
-    `minor` is the minor HTTP version (0 or 1), or 2 for HTTP/2. `normal` is true if the target is a
-    path that `paths.normalise` would not change.
+    `minor` is the minor HTTP version (0 or 1), or 2 for HTTP/2. `normalised` is true if the target
+    is a path that `paths.normalise_path` would not change.
     """
 
-    __slots__ = ("fields", "method", "minor", "normal", "octets", "target")
+    __slots__ = ("fields", "method", "minor", "normalised", "raw", "target")
 
     def __init__(
         self,
-        octets: bytes,
+        raw: bytes,
         method: bytes,
         target: bytes,
         minor: int,
         fields: RequestFields,
-        normal: bool = False,  # Positional: a keyword would add 10% to the parse time.
+        normalised: bool = False,  # Positional: a keyword would add 10% to the parse time.
     ) -> None:
-        self.normal = normal
-        self.octets = octets
+        self.normalised = normalised
+        self.raw = raw
         self.method = method
         self.target = target
         self.minor = minor
@@ -110,29 +117,29 @@ class RequestHead:
         """Return a copy in origin-form, with the target's authority as Host (RFC 9112 3.2.2)."""
         fields = self.fields.copy()
         fields.host = authority
-        return RequestHead(self.octets, self.method, target, self.minor, fields)
+        return RequestHead(self.raw, self.method, target, self.minor, fields)
 
 
 class ResponseHead:
     """
     A parsed and validated response head.
 
-    `text` is the status code and reason phrase, as received. `verdict` is the status for passive
-    health checks. It differs from `status` for gRPC, which returns 200 even for errors.
+    `text` is the status code and reason phrase, as received. `effective_status` is the status for
+    passive health checks. It differs from `status` for gRPC, which returns 200 even for errors.
     """
 
-    __slots__ = ("fields", "memo", "memo_key", "minor", "octets", "status", "text", "verdict")
+    __slots__ = ("effective_status", "fields", "memo", "memo_key", "minor", "raw", "status", "text")
 
     def __init__(
-        self, octets: bytes, minor: int, status: int, text: bytes, fields: ResponseFields
+        self, raw: bytes, minor: int, status: int, text: bytes, fields: ResponseFields
     ) -> None:
-        self.octets = octets
+        self.raw = raw
         self.minor = minor
         self.status = status
         self.text = text
         self.fields = fields
-        self.verdict = fields.call or status
-        self.memo = self.memo_key = b""  # used by `forwarding.ready_head`
+        self.effective_status = fields.grpc_status or status
+        self.memo = self.memo_key = b""  # used by `forwarding.encode_head_cached`
 
     def with_length(self, length: int) -> ResponseHead:
         """
@@ -140,21 +147,22 @@ class ResponseHead:
         """
         fields = self.fields.copy()
         fields.length, fields.chunked, fields.names = length, False, self.fields.names
-        return ResponseHead(self.octets, self.minor, self.status, self.text, fields)
+        return ResponseHead(self.raw, self.minor, self.status, self.text, fields)
 
 
 RESPONSE_FIELDS: Final = (
-    "block", "call", "chunked", "close", "dated", "keep_alive", "kept", "length", "names",
-    "persists", "plain", "trailer", "upgrade",
+    "block", "grpc_status", "chunked", "close", "has_date", "keep_alive", "forwarded", "length",
+    "names",
+    "persistent", "plain", "trailer", "upgrade",
 )  # fmt: skip
 
 
 class ResponseFields:
     """
-    The parsed header section of a response. `kept` is as in `RequestFields`, but includes Via.
+    The parsed header section of a response. `forwarded` is as in `RequestFields`, but includes Via.
 
-    `keep_alive` is the `timeout=` of the backend's Keep-Alive header in seconds, or -1. `call` is
-    the HTTP equivalent of `grpc-status` (see `status_of_call`), or 0.
+    `keep_alive` is the `timeout=` of the backend's Keep-Alive header in seconds, or -1.
+    `grpc_status` is the HTTP equivalent of `grpc-status` (see `grpc_to_http_status`), or 0.
     """
 
     __slots__ = RESPONSE_FIELDS
@@ -164,11 +172,11 @@ class ResponseFields:
         self.length = -1
         self.chunked = False
         self.close = False
-        self.persists = False  # Connection: keep-alive, which HTTP/1.0 needs for persistence
-        self.dated = False
-        self.call = 0
+        self.persistent = False  # Connection: keep-alive, which HTTP/1.0 needs for persistence
+        self.has_date = False
+        self.grpc_status = 0
         self.keep_alive = -1
-        self.kept = b""
+        self.forwarded = b""
         self.plain = False  # see RequestFields
         self.names: i64 = ANY_NAME  # see RequestFields
         self.trailer = b""
@@ -177,46 +185,52 @@ class ResponseFields:
     def copy(self) -> ResponseFields:
         """Return a mutable copy. The original may be shared with the connection's next response."""
         fields = ResponseFields(self.block)
-        fields.kept, fields.plain, fields.dated = self.kept, self.plain, self.dated
+        fields.forwarded, fields.plain, fields.has_date = self.forwarded, self.plain, self.has_date
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
-        fields.persists, fields.keep_alive = self.persists, self.keep_alive
-        fields.call, fields.trailer, fields.upgrade = self.call, self.trailer, self.upgrade
+        fields.persistent, fields.keep_alive = self.persistent, self.keep_alive
+        fields.grpc_status, fields.trailer, fields.upgrade = (
+            self.grpc_status,
+            self.trailer,
+            self.upgrade,
+        )
         return fields
 
 
-def made_head(status: int, named: Iterable[tuple[str, str]], length: int) -> ResponseHead:
+def head_from_pairs(status: int, pairs: Iterable[tuple[str, str]], length: int) -> ResponseHead:
     """Build the head of a locally generated response from (name, value) pairs."""
-    lines = "".join(f"\r\n{name}: {value}" for name, value in named).encode("latin-1")
-    return head_of(status, b"", lines, length, dated=False)
+    lines = "".join(f"\r\n{name}: {value}" for name, value in pairs).encode("latin-1")
+    return build_response_head(status, b"", lines, length, has_date=False)
 
 
-def head_of(status: int, text: bytes, lines: bytes, length: int, *, dated: bool) -> ResponseHead:
+def build_response_head(
+    status: int, text: bytes, lines: bytes, length: int, *, has_date: bool
+) -> ResponseHead:
     """
     Build the head of a locally served response from header lines, each preceded by CRLF.
 
-    `length` is the Content-Length, or -1 to omit it. `dated` is true if `lines` includes Date.
+    `length` is the Content-Length, or -1 to omit it. `has_date` is true if `lines` includes Date.
     """
     framing = b"\r\nContent-Length: %d" % length if length >= 0 else b""
     fields = ResponseFields(lines + framing + b"\r\n")
-    fields.kept, fields.length, fields.dated = lines, length, dated
+    fields.forwarded, fields.length, fields.has_date = lines, length, has_date
     return ResponseHead(b"", 1, status, text, fields)
 
 
-def field_values(block: bytes, name: bytes) -> list[bytes]:
+def header_values(block: bytes, name: bytes) -> list[bytes]:
     """Return the values of all headers called `name` in a block of lines, in order."""
     values: list[bytes] = []
-    begins, lower = b"\r\n%b:" % name.lower(), block.lower()
-    at = lower.find(begins)
+    prefix, lower = b"\r\n%b:" % name.lower(), block.lower()
+    at = lower.find(prefix)
     while at >= 0:
-        start = at + len(begins)
+        start = at + len(prefix)
         end = block.find(b"\r", start)
         if end < 0:
             end = len(block)
         values.append(block[start:end].strip(b" \t"))
-        at = lower.find(begins, end)
+        at = lower.find(prefix, end)
     return values
 
 
 def cookie_value(block: bytes, name: bytes) -> bytes | None:
     """Return the value of the first cookie `name` in the Cookie headers (RFC 6265 5.4), or None."""
-    return find_cookie(field_values(block, b"cookie"), name)
+    return find_cookie(header_values(block, b"cookie"), name)

@@ -3,8 +3,8 @@ Path normalisation for routing and access control.
 
 Backends, redirects and logs get the path as received. Routes, plugins and external authorisation
 services see its normal form, so that an alternative spelling cannot bypass a rule. Servers still
-differ in how they read path parameters, encoded slashes and backslashes. A second form, `plainest`,
-interprets all of those as the most aggressive servers do.
+differ in how they read path parameters, encoded slashes and backslashes. A second form,
+`normalise_aggressively`, interprets all of those as the most aggressive servers do.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from typing import Final
 from lb.errors import ClientError
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
-ACME_QUESTION: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
+ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
-PATHS_KEPT_MAX: Final = 4
+PATHS_CACHED_MAX: Final = 4
 _SPECIAL = re.compile(r"[%\\;]|//|/\.")
 _MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
 _PARAMETERS = re.compile(r";[^/]*")
-_READ_IN_TWO_WAYS = re.compile(r"%(?:2[5F]|5C|3B|C0%A[EF]|(?:20|0[9A-D])(?:[./%]|\Z))")
+_AMBIGUOUS_ESCAPE = re.compile(r"%(?:2[5F]|5C|3B|C0%A[EF]|(?:20|0[9A-D])(?:[./%]|\Z))")
 _ESCAPED_PERCENTS = re.compile(r"%25(?:25)*(?=[0-9A-Fa-f]{2})")
 # A dot segment next to a backslash or a parameter, after encoded separators became backslashes.
 _HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
-_BLANKS: Final = " \t\n\v\f\r"
+_WHITESPACE: Final = " \t\n\v\f\r"
 _UNRESERVED: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~"
 
 
@@ -40,13 +40,13 @@ def _escape_table(decoded: str) -> dict[str, str]:
 
 
 _NORMAL_ESCAPES: Final = _escape_table(_UNRESERVED)
-_SEPARATING: Final = "/\\;" + _BLANKS  # Decoded only in the plainest form.
-_PLAIN_ESCAPES: Final = _escape_table(_UNRESERVED + _SEPARATING)
-_SEPARATING_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in _SEPARATING]
+_SEPARATORS: Final = "/\\;" + _WHITESPACE  # Decoded only in the plainest form.
+_AGGRESSIVE_ESCAPES: Final = _escape_table(_UNRESERVED + _SEPARATORS)
+_SEPARATOR_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in _SEPARATORS]
 _PUNCTUATION_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in "!$&'()*+,:=@"]
 
 
-def normalise(target_path: str) -> str:
+def normalise_path(target_path: str) -> str:
     """
     Return a path's normal form: unreserved bytes decoded, dot segments resolved, slashes merged.
 
@@ -57,60 +57,60 @@ def normalise(target_path: str) -> str:
         raise ClientError(400, "the path does not begin with /")
     if not _SPECIAL.search(target_path):
         return target_path
-    return _normalised(target_path)
+    return _normalise_cached(target_path)
 
 
-@lru_cache(maxsize=PATHS_KEPT_MAX)
-def _normalised(path: str) -> str:
+@lru_cache(maxsize=PATHS_CACHED_MAX)
+def _normalise_cached(path: str) -> str:
     # A path may have thousands of segments or escapes, so no function is called for each of them.
     if "%" in path:
         if _MALFORMED_ESCAPE.search(path):
             raise ClientError(400, "the path has a % without two hex digits", "write % as %25")
         if "%00" in path:
             raise ClientError(400, "the path must not contain %00")
-        path = _replaced(path, _NORMAL_ESCAPES)
+        path = _replace_escapes(path, _NORMAL_ESCAPES)
     if "." in path:
-        ended = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
-        if ("\\" in ended or ";" in ended) and _HIDDEN_DOTS.search(ended):
+        terminated = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
+        if ("\\" in terminated or ";" in terminated) and _HIDDEN_DOTS.search(terminated):
             raise ClientError(
                 400,
                 "the path contains a disguised dot segment (a form of . or .. that a backend "
                 "could resolve)",
             )
-        if "/./" in ended or "/../" in ended:
-            path = _without_dot_segments(path)
-    return _merged(path)
+        if "/./" in terminated or "/../" in terminated:
+            path = _remove_dot_segments(path)
+    return _merge_slashes(path)
 
 
-def _replaced(path: str, table: dict[str, str]) -> str:
+def _replace_escapes(path: str, table: dict[str, str]) -> str:
     """Replace each escape with its entry in `table`. All escapes must be well-formed."""
     pieces = path.split("%")
     return pieces[0] + "".join([table[piece[:2]] + piece[2:] for piece in pieces[1:]])
 
 
-def _without_dot_segments(path: str) -> str:
+def _remove_dot_segments(path: str) -> str:
     """Resolve `.` and `..`. Empty segments are preserved, so that a following `..` is detected."""
-    kept: list[str] = []
+    segments: list[str] = []
     for segment in path[1:].split("/"):
         if segment == "..":
-            if not kept:
+            if not segments:
                 raise ClientError(400, "the path uses .. to go above the root")
-            if not kept.pop():
+            if not segments.pop():
                 # The result would depend on whether a server merges slashes or resolves dots first.
                 raise ClientError(400, "the path has .. after an empty segment")
         elif segment != ".":
-            kept.append(segment)
-    return "/" + "/".join(kept) + ("/" if path.endswith(("/.", "/..")) else "")
+            segments.append(segment)
+    return "/" + "/".join(segments) + ("/" if path.endswith(("/.", "/..")) else "")
 
 
-def _merged(path: str) -> str:
+def _merge_slashes(path: str) -> str:
     """Merge repeated slashes. Each round halves every run of them."""
     while "//" in path:
         path = path.replace("//", "/")
     return path
 
 
-def percent_decoded(text: str) -> bytes:
+def percent_decode(text: str) -> bytes:
     """
     Return `text` in UTF-8 with its escapes decoded. A malformed escape becomes `?`.
 
@@ -120,26 +120,26 @@ def percent_decoded(text: str) -> bytes:
     return codecs.escape_decode(data, "replace")[0]
 
 
-def has_other_readings(path: str) -> bool:
+def is_ambiguous_path(path: str) -> bool:
     """Whether some servers may interpret a normalised path as a different path."""
-    if "%" in path and _READ_IN_TWO_WAYS.search(path):
+    if "%" in path and _AMBIGUOUS_ESCAPE.search(path):
         return True  # Escapes of ordinary non-ASCII letters do not match.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
 
 
-def with_decoded_punctuation(path: str) -> str:
+def decode_punctuation(path: str) -> str:
     """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
     for escape, char in _PUNCTUATION_ESCAPES:
         path = path.replace(escape, char)
     return path
 
 
-def without_parameters(path: str) -> str:
+def strip_path_params(path: str) -> str:
     """Strip parameters from a normalised path as servlet containers do: `/a;b=c/d` gives `/a/d`."""
-    return _merged(_PARAMETERS.sub("", path)) if ";" in path else path
+    return _merge_slashes(_PARAMETERS.sub("", path)) if ";" in path else path
 
 
-def plainest(path: str) -> str:
+def normalise_aggressively(path: str) -> str:
     """
     Return the most aggressive interpretation of a normalised path.
 
@@ -147,35 +147,35 @@ def plainest(path: str) -> str:
     parameters. It also removes trailing dots (as Windows does) and trailing whitespace (as `$` and
     `strip` often do) from each segment. Only unusual paths such as `/a%2Fb` change.
     """
-    return _plainest(path) if has_other_readings(path) else path
+    return _normalise_aggressively(path) if is_ambiguous_path(path) else path
 
 
-@lru_cache(maxsize=PATHS_KEPT_MAX)
-def _plainest(path: str) -> str:
+@lru_cache(maxsize=PATHS_CACHED_MAX)
+def _normalise_aggressively(path: str) -> str:
     text = path
     if "%25" in text and not _MALFORMED_ESCAPE.search(text):
-        text = _replaced(_ESCAPED_PERCENTS.sub("%", text), _PLAIN_ESCAPES)
+        text = _replace_escapes(_ESCAPED_PERCENTS.sub("%", text), _AGGRESSIVE_ESCAPES)
     elif "%" in text:  # Without nested escapes, the normal form has only one spelling of each.
-        for escape, char in _SEPARATING_ESCAPES:
+        for escape, char in _SEPARATOR_ESCAPES:
             text = text.replace(escape, char)
     text = text.replace("\\", "/").replace("%C0%AF", "/").replace("%C0%AE", ".")
-    text = _merged(_PARAMETERS.sub("", text))
-    blanks = [blank for blank in _BLANKS if blank in text]
+    text = _merge_slashes(_PARAMETERS.sub("", text))
+    blanks = [blank for blank in _WHITESPACE if blank in text]
     if any(last + "/" in text or text.endswith(last) for last in [".", *blanks]):
-        text = _trimmed(text)
+        text = _trim_segments(text)
     for blank in blanks:
         text = text.replace(blank, f"%{ord(blank):02X}")
     return text
 
 
-def _trimmed(path: str) -> str:
+def _trim_segments(path: str) -> str:
     """Remove dots and blanks from the end of each segment, and resolve `..`."""
-    kept: list[str] = []
-    name, ignored = "", _BLANKS + "."
+    segments: list[str] = []
+    name, ignored = "", _WHITESPACE + "."
     for segment in path[1:].split("/"):
         name = segment.rstrip(ignored)
         if name:
-            kept.append(name)
-        elif kept and segment.rstrip(_BLANKS) == "..":
-            kept.pop()
-    return "/" + "/".join(kept) + ("/" if kept and not name else "")
+            segments.append(name)
+        elif segments and segment.rstrip(_WHITESPACE) == "..":
+            segments.pop()
+    return "/" + "/".join(segments) + ("/" if segments and not name else "")

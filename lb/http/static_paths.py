@@ -14,17 +14,17 @@ from typing import Final
 from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http.header_lists import list_items
-from lb.http.paths import normalise, percent_decoded
-from lb.http.routing import normal_pattern
+from lb.http.header_lists import split_list_header
+from lb.http.paths import normalise_path, percent_decode
+from lb.http.routing import normalise_pattern
 
 INDEX: Final = "index.html"
-PAGE: Final = ".html"  # Many sites omit this extension from their URLs.
+HTML_SUFFIX: Final = ".html"  # Many sites omit this extension from their URLs.
 NOT_FOUND: Final = "404.html"  # The name that static site generators use.
 UNKNOWN_TYPE: Final = "application/octet-stream"
 # Content codings and their file extensions, in order of preference: Brotli files are smaller.
 CODINGS: Final = (("br", ".br"), ("gzip", ".gz"))
-_SHOWN: Final = ".well-known"  # The only dot-prefixed name that is served (RFC 8615).
+_WELL_KNOWN: Final = ".well-known"  # The only dot-prefixed name that is served (RFC 8615).
 _UTF8: Final = "; charset=utf-8"
 
 # Files under `.well-known` that have no extension but must be served as JSON. They are listed by
@@ -38,7 +38,7 @@ _JSON_BY_NAME: Final = "".join(
     )
 )
 
-_TYPES: Final = {
+_MIME_TYPES: Final = {
     ending: kind
     for kind, endings in {
         "text/html" + _UTF8: "html htm",
@@ -128,24 +128,26 @@ _TYPES: Final = {
 }
 
 
-def type_of(name: str, more: Mapping[str, str]) -> str:
-    """Return a file's MIME type. `more` holds overrides, keyed by extension without the dot."""
-    _, dot, ending = name.rpartition(".")
-    ending = ending.lower() if dot else ""
-    return more.get(ending) or _TYPES.get(ending, UNKNOWN_TYPE)
+def mime_type(name: str, overrides: Mapping[str, str]) -> str:
+    """
+    Return a file's MIME type. `overrides` holds overrides, keyed by extension without the dot.
+    """
+    _, dot, extension = name.rpartition(".")
+    extension = extension.lower() if dot else ""
+    return overrides.get(extension) or _MIME_TYPES.get(extension, UNKNOWN_TYPE)
 
 
-def prefix_of(pattern: str | None) -> str:
+def mount_prefix(pattern: str | None) -> str:
     """
     Return the prefix to strip from a request path before the file lookup.
 
     It is empty for an exact path or a regular expression, so the whole path is looked up.
     """
-    path = normal_pattern(pattern)
+    path = normalise_pattern(pattern)
     return path if path and path[0] == "/" and path != "/" else ""
 
 
-def name_below(target: bytes, prefix: str) -> str | None:
+def resolve_file_name(target: bytes, prefix: str) -> str | None:
     """
     Return the file name that a request target refers to, relative to the route's directory.
 
@@ -159,7 +161,7 @@ def name_below(target: bytes, prefix: str) -> str | None:
             could escape the directory or names a dotfile.
     """
     try:
-        path = normalise(target.partition(b"?")[0].decode("ascii"))
+        path = normalise_path(target.partition(b"?")[0].decode("ascii"))
     except (ClientError, UnicodeDecodeError):
         return None
     if path == prefix:
@@ -170,52 +172,54 @@ def name_below(target: bytes, prefix: str) -> str | None:
     if "%" in name:
         if "%2F" in name or "%00" in name:
             return None  # A file name cannot contain a slash or NUL.
-        name = percent_decoded(name).decode(errors="surrogateescape")
+        name = percent_decode(name).decode(errors="surrogateescape")
     for at, part in enumerate(name.split("/") if "." in name else ()):
-        if part[:1] == "." and (at or part != _SHOWN):
+        if part[:1] == "." and (at or part != _WELL_KNOWN):
             return None
     return name
 
 
-def with_slash(target: bytes) -> str:
+def add_trailing_slash(target: bytes) -> str:
     """
     Return the Location that adds the missing trailing slash to a directory's URL.
 
     The path is normalised first, because a leading `//` would redirect to another host.
     """
     path, mark, query = target.partition(b"?")
-    plain = quote(percent_decoded(normalise(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
+    plain = quote(percent_decode(normalise_path(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
     return f"{plain}/{(mark + query).decode('latin-1')}"
 
 
-def codings_taken(values: list[bytes]) -> tuple[str, ...]:
+def accepted_encodings(values: list[bytes]) -> tuple[str, ...]:
     """Return the names in `CODINGS` that Accept-Encoding allows (RFC 9110 12.5.3)."""
-    said = b",".join(values)
-    taken = _taken.get(said)
-    if taken is None:
-        if len(_taken) >= ACCEPTED_KEPT_MAX:
-            _taken.clear()
-        items = [item.removeprefix(b"x-").partition(b";") for item in list_items(values)]
+    header = b",".join(values)
+    accepted = _encodings_memo.get(header)
+    if accepted is None:
+        if len(_encodings_memo) >= ENCODINGS_CACHED_MAX:
+            _encodings_memo.clear()
+        items = [item.removeprefix(b"x-").partition(b";") for item in split_list_header(values)]
         weights = {name.rstrip(b" \t"): weight for name, _, weight in reversed(items)}
-        taken = _taken[said] = tuple(name for name, _ in CODINGS if _takes(weights, name))
-    return taken
+        accepted = _encodings_memo[header] = tuple(
+            name for name, _ in CODINGS if _accepts_encoding(weights, name)
+        )
+    return accepted
 
 
-def _takes(weights: dict[bytes, bytes], coding: str) -> bool:
+def _accepts_encoding(weights: dict[bytes, bytes], coding: str) -> bool:
     weight = weights.get(coding.encode(), weights.get(b"*"))
-    return weight is not None and _NONE.fullmatch(weight) is None
+    return weight is not None and _Q_ZERO.fullmatch(weight) is None
 
 
-def takes_pages(values: list[bytes]) -> bool:
+def accepts_html(values: list[bytes]) -> bool:
     """
     Whether Accept explicitly lists HTML, as page loads do but script, image or API requests do not.
     """
     return any(
         each.partition(b";")[0].strip() in (b"text/html", b"application/xhtml+xml")
-        for each in list_items(values)
+        for each in split_list_header(values)
     )
 
 
-ACCEPTED_KEPT_MAX: Final = 32  # Memoised Accept-Encoding values. Browsers use only a few.
-_taken: Final[dict[bytes, tuple[str, ...]]] = {}
-_NONE: Final = re.compile(rb"\s*+q\s*+=\s*+0(?:\.0{0,3})?\s*+")
+ENCODINGS_CACHED_MAX: Final = 32  # Memoised Accept-Encoding values. Browsers use only a few.
+_encodings_memo: Final[dict[bytes, tuple[str, ...]]] = {}
+_Q_ZERO: Final = re.compile(rb"\s*+q\s*+=\s*+0(?:\.0{0,3})?\s*+")

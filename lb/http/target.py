@@ -12,16 +12,16 @@ HOST = re.compile(  # RFC 3986 3.2.2, plus an IPv6 zone
 _ABSOLUTE = re.compile(rb"[Hh][Tt][Tt][Pp][Ss]?://([^/?#]+)([^#]*)")
 
 
-def split_absolute(target: bytes) -> tuple[bytes, bytes]:
+def split_absolute_target(target: bytes) -> tuple[bytes, bytes]:
     """Return authority and origin-form of an absolute-form target (RFC 9112 3.2.2)."""
     match = _ABSOLUTE.fullmatch(target)
     if match is None or HOST.fullmatch(match[1]) is None:
         raise ClientError(400, "malformed request target")
     path = match[2]
-    return without_zone(match[1]), path if path.startswith(b"/") else b"/" + path
+    return strip_ipv6_zone(match[1]), path if path.startswith(b"/") else b"/" + path
 
 
-def without_zone(host: bytes) -> bytes:
+def strip_ipv6_zone(host: bytes) -> bytes:
     """
     Remove the IPv6 zone, which names an interface of the client, from a Host (RFC 6874 4).
 

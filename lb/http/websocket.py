@@ -16,48 +16,48 @@ HEAD_BYTES_MAX: Final = 14
 # so one read can hold very many. Beyond the limit, tracking stops and the server gets no Close
 # frame.
 STEPS_MAX: Final = 16_384
-_LOST: Final = 2**62  # A remaining length that never runs out: tracking has stopped.
+_UNTRACKED: Final = 2**62  # A remaining length that never runs out: tracking has stopped.
 
 
-class Frames:
+class FrameTracker:
     """Tracks frame boundaries in one direction of a tunnel."""
 
-    __slots__ = ("_head", "_left")
+    __slots__ = ("_head", "_remaining")
 
     def __init__(self) -> None:
         self._head = b""  # an incomplete frame header
-        self._left = 0  # payload bytes remaining in the current frame
+        self._remaining = 0  # payload bytes remaining in the current frame
 
     @property
-    def between(self) -> bool:
+    def at_boundary(self) -> bool:
         """Whether the stream is at a frame boundary."""
-        return not self._left and not self._head
+        return not self._remaining and not self._head
 
-    def take(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Advance over `data`. Bytes that are not valid frames cause no error."""
         at = 0
         size = len(data)
         for _ in range(STEPS_MAX):
             if at >= size:
                 return
-            if self._left:
-                step = min(self._left, size - at)
-                self._left -= step
+            if self._remaining:
+                step = min(self._remaining, size - at)
+                self._remaining -= step
                 at += step
                 continue
             head = self._head + data[at : at + HEAD_BYTES_MAX - len(self._head)]
-            length = _head_length(head)
+            length = _header_length(head)
             if not length or length > len(head):
                 self._head = head
                 return
             at += length - len(self._head)
             self._head = b""
-            self._left = _payload_length(head)
+            self._remaining = _payload_length(head)
         if at < size:
-            self._left = _LOST
+            self._remaining = _UNTRACKED
 
 
-def _head_length(head: bytes) -> int:
+def _header_length(head: bytes) -> int:
     """Return the length of a frame header in bytes, or 0 if it is not yet known."""
     if len(head) < 2:
         return 0

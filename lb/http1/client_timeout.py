@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from lb.http.message import field_values
+from lb.http.message import header_values
 
 _GRPC: Final = b"grpc-timeout"  # Also used by gRPC-Web.
 _GRPC_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -31,19 +31,19 @@ def client_timeout(block: bytes) -> float:
     if b"-timeout" not in block.lower():
         return inf
     found = [
-        _number(value[:-1]) * _GRPC_UNITS[value[-1:]]
-        for value in field_values(block, _GRPC)
+        _parse_min_number(value[:-1]) * _GRPC_UNITS[value[-1:]]
+        for value in header_values(block, _GRPC)
         if value[-1:] in _GRPC_UNITS
     ]
     for name, unit in _UNITS.items():
-        for value in field_values(block, name):
-            number = _number(value)
+        for value in header_values(block, name):
+            number = _parse_min_number(value)
             if number or not name.startswith(_ENVOY):  # For Envoy, 0 disables the timeout.
                 found.append(number * unit)
     return min(found, default=inf)
 
 
-def _number(value: bytes) -> float:
+def _parse_min_number(value: bytes) -> float:
     """Return the least number in a comma-separated list, or infinity if it is not one."""
     try:
         return max(0.0, min([float(each.decode("latin-1")) for each in value.split(b",", 8)]))

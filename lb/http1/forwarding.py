@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from lb.http.client_info import ClientInfo
-from lb.http.header_policy import DROPPED_FROM_REQUEST, folded, tells_who
+from lb.http.header_policy import DROPPED_FROM_REQUEST, fold_name, is_identity_header
 from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
-from lb.http1.framing import LAST_CHUNK, Octets
+from lb.http1.framing import LAST_CHUNK, BytesLike
 
-COUNTS_HOPS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
+MAX_FORWARDS_METHODS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
 # Fields for framing, routing, authentication or content metadata must precede the content (RFC 9110
 # 6.5.1).
 NOT_IN_TRAILERS: Final = DROPPED_FROM_REQUEST | frozenset(
@@ -34,10 +34,10 @@ IDEMPOTENT: Final = frozenset(
 )
 # Content has no defined semantics for these methods (RFC 9110 9.3), so some servers parse it as the
 # next request.
-WITHOUT_CONTENT: Final = frozenset({b"GET", b"HEAD", b"DELETE"})
+BODILESS_METHODS: Final = frozenset({b"GET", b"HEAD", b"DELETE"})
 
 
-def request_block(
+def build_request_headers(
     head: RequestHead, host: bytes, client: ClientInfo, via: bytes, upgrade: bytes = b""
 ) -> bytes:
     """
@@ -55,35 +55,38 @@ def request_block(
     """
     fields = head.fields
     # Usually the host is enough for the memo key.
-    odd = fields.expects_continue or fields.hops >= 0 or upgrade or not via
-    key = (host, head.method, head.minor, upgrade, via) if odd else host
+    unusual = fields.expects_continue or fields.max_forwards >= 0 or upgrade or not via
+    key = (host, head.method, head.minor, upgrade, via) if unusual else host
     if fields.memo_key == key:
         return fields.memo
     framing = b""
     if fields.chunked:
-        framing = CHUNKED + announced(fields.trailer)
+        framing = CHUNKED + trailer_header_line(fields.trailer)
     elif fields.length >= 0:
         framing = b"\r\nContent-Length: %d" % fields.length
-    if fields.hops >= 0:
-        framing += b"\r\nMax-Forwards: %d" % (fields.hops - (head.method in COUNTS_HOPS))
+    if fields.max_forwards >= 0:
+        framing += b"\r\nMax-Forwards: %d" % (
+            fields.max_forwards - (head.method in MAX_FORWARDS_METHODS)
+        )
     if fields.expects_continue and head.minor:  # Ignored in HTTP/1.0 (RFC 9110 10.1.1).
         framing += b"\r\nExpect: 100-continue"
     if upgrade or fields.te:
-        framing += _options(fields, upgrade)
-    asked = client.host or fields.host
-    forwarded = b"\r\nX-Forwarded-Host: " + asked if asked else b""
+        framing += _hop_by_hop_lines(fields, upgrade)
+    client_host = client.host or fields.host
+    forwarded = b"\r\nX-Forwarded-Host: " + client_host if client_host else b""
     if client.subject:
         forwarded += b"\r\nX-Client-Cert-Subject: " + client.subject
     fields.memo_key = key
     fields.memo = b"".join((
-        b"\r\nHost: ", host, fields.kept, framing, b"\r\nX-Forwarded-For: ", client.chain,
+        b"\r\nHost: ", host, fields.forwarded, framing,
+        b"\r\nX-Forwarded-For: ", client.forwarded_for,
         b"\r\nX-Forwarded-Proto: ", client.proto, client.real_ip, forwarded,
         _via_line(fields.via, via, head.minor), b"\r\n\r\n",
     ))  # fmt: skip
     return fields.memo
 
 
-def _options(fields: RequestFields, upgrade: bytes) -> bytes:
+def _hop_by_hop_lines(fields: RequestFields, upgrade: bytes) -> bytes:
     """Return the hop-by-hop Upgrade and TE lines, and the Connection line that lists them."""
     lines = []
     if upgrade:
@@ -94,34 +97,34 @@ def _options(fields: RequestFields, upgrade: bytes) -> bytes:
     return b"\r\n".join((b"\r\nConnection: " + names, *lines))
 
 
-def _via_line(before: bytes, ours: bytes, minor: int) -> bytes:
+def _via_line(received: bytes, own_name: bytes, minor: int) -> bytes:
     """Return the Via line with this proxy appended, or b"" if it would be empty."""
-    if not ours:
-        return b"\r\nVia: " + before if before else b""
-    line = b"\r\nVia: " + before + b", " if before else b"\r\nVia: "
-    return line + (b"2.0 " if minor > 1 else b"1.1 ") + ours
+    if not own_name:
+        return b"\r\nVia: " + received if received else b""
+    line = b"\r\nVia: " + received + b", " if received else b"\r\nVia: "
+    return line + (b"2.0 " if minor > 1 else b"1.1 ") + own_name
 
 
-def host_for(policy: str, asked: bytes | None, authority: str) -> bytes:
+def upstream_host(policy: str, client_host: bytes | None, authority: str) -> bytes:
     """Return the Host for the backend: the client's, the backend's address, or a fixed name."""
-    if policy == "preserve" and asked:
-        return asked
+    if policy == "preserve" and client_host:
+        return client_host
     if policy in ("preserve", "backend"):
         return authority.encode()
     return policy.encode()
 
 
-def loops(fields: RequestFields, via: bytes) -> bool:
+def is_forwarding_loop(fields: RequestFields, via: bytes) -> bool:
     """Whether Via shows that a request is in a forwarding loop (RFC 9110 7.6)."""
     return fields.via.count(via) >= VIA_LOOPS_MAX
 
 
-def response_head(
+def encode_response_head(
     status_text: bytes,
     fields: ResponseFields,
     framing: bytes,
     date: bytes,
-    payload: Octets = b"",
+    payload: BytesLike = b"",
     *,
     close: bool,
 ) -> bytes:
@@ -136,35 +139,35 @@ def response_head(
         payload: The part of the body that is already available.
         close: Add `Connection: close`.
     """
-    if not fields.dated:
+    if not fields.has_date:
         framing = b"%b\r\nDate: %b" % (framing, date)
     end = b"\r\nConnection: close\r\n\r\n" if close else b"\r\n\r\n"
-    return b"".join((b"HTTP/1.1 ", status_text, fields.kept, framing, end, payload))
+    return b"".join((b"HTTP/1.1 ", status_text, fields.forwarded, framing, end, payload))
 
 
-def ready_head(head: ResponseHead, date: bytes) -> bytes:
+def encode_head_cached(head: ResponseHead, date: bytes) -> bytes:
     """
     Serialise the head of a response with a known length or no body, for a persistent connection.
 
     Responses that the proxy serves itself reuse their head, so the result is memoised per `date`.
     """
     if head.memo_key is not date:
-        framing = response_framing(head.status, head.fields, 1, open_ended=False)
-        head.memo = response_head(head.text, head.fields, framing, date, close=False)
+        framing = response_framing(head.status, head.fields, 1, until_close=False)
+        head.memo = encode_response_head(head.text, head.fields, framing, date, close=False)
         head.memo_key = date
     return head.memo
 
 
-def interim_head(status_text: bytes, fields: ResponseFields) -> bytes:
+def encode_interim_head(status_text: bytes, fields: ResponseFields) -> bytes:
     """Serialise the head of a forwarded 1xx response."""
-    return b"HTTP/1.1 %b%b\r\n\r\n" % (status_text, fields.kept)
+    return b"HTTP/1.1 %b%b\r\n\r\n" % (status_text, fields.forwarded)
 
 
-def switching_head(status_text: bytes, fields: ResponseFields) -> bytes:
+def encode_upgrade_head(status_text: bytes, fields: ResponseFields) -> bytes:
     """Serialise the head of a 101 response to an Upgrade request."""
     return b"HTTP/1.1 %b%b\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % (
         status_text,
-        fields.kept,
+        fields.forwarded,
         fields.upgrade,
     )
 
@@ -173,7 +176,7 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 CHUNKED: Final = b"\r\nTransfer-Encoding: chunked"
 
 
-def response_framing(status: int, fields: ResponseFields, minor: int, open_ended: bool) -> bytes:
+def response_framing(status: int, fields: ResponseFields, minor: int, until_close: bool) -> bytes:
     """
     Return the Content-Length or Transfer-Encoding line for a response, or b"" if it needs none.
 
@@ -185,34 +188,34 @@ def response_framing(status: int, fields: ResponseFields, minor: int, open_ended
         return b""
     if fields.length >= 0:
         return b"\r\nContent-Length: %d" % fields.length
-    if minor and (fields.chunked or open_ended):
+    if minor and (fields.chunked or until_close):
         return CHUNKED
     return b""
 
 
-def announced(trailer: bytes) -> bytes:
+def trailer_header_line(trailer: bytes) -> bytes:
     """Return the Trailer header line for a chunked body, or b"" if no trailers are announced."""
     return b"\r\nTrailer: " + trailer if trailer else b""
 
 
-def request_trailers(lines: bytes, claimed: Iterable[str]) -> bytes:
+def filter_request_trailers(lines: bytes, claimed: Iterable[str]) -> bytes:
     """
     Return the request trailer lines that may be forwarded. Each line ends with CRLF.
 
     `claimed` names the headers that plugins have set or removed. Trailers with those names are
     dropped.
     """
-    ended = {folded(name.encode("latin-1")) for name in claimed} | NOT_IN_TRAILERS
-    kept = []
+    dropped = {fold_name(name.encode("latin-1")) for name in claimed} | NOT_IN_TRAILERS
+    allowed = []
     for line in lines.splitlines(keepends=True):
         name = line.partition(b":")[0].lower()
-        plain = folded(name)
-        if b"_" not in name and plain not in ended and not tells_who(plain):
-            kept.append(line)
-    return b"".join(kept)
+        plain = fold_name(name)
+        if b"_" not in name and plain not in dropped and not is_identity_header(plain):
+            allowed.append(line)
+    return b"".join(allowed)
 
 
-def last_chunk(trailers: bytes) -> bytes:
+def encode_last_chunk(trailers: bytes) -> bytes:
     """Return the last chunk of a chunked body, with the trailers that may be forwarded."""
     if not trailers:
         return LAST_CHUNK

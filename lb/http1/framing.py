@@ -6,7 +6,7 @@ without its body, which then parses as a second request. It lets a response to H
 response, and it accepts a chunk extension of a megabyte. The end of one message determines the
 start of the next, so framing is decided only here.
 
-A reader's `take(data)` returns `(payload, rest)`. `payload` is the body content in `data`. `rest`
+A reader's `feed(data)` returns `(payload, rest)`. `payload` is the body content in `data`. `rest`
 is None while the body is incomplete, and otherwise the bytes after it (possibly b""). After a
 `FramingError`, the connection must not be reused.
 """
@@ -26,13 +26,14 @@ TRAILERS_BYTES_MAX: Final = 8 * 1024
 TRAILER_FIELDS_MAX: Final = 128
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
-_PLAIN_DIGITS_MAX: Final = 7  # Chunk size digits on the fast path: enough for any single read.
+_FAST_DIGITS_MAX: Final = 7  # Chunk size digits on the fast path: enough for any single read.
 _CR: Final = 0x0D
 _LF: Final = 0x0A
-_NO_DIGIT: Final = 16
+_INVALID_DIGIT: Final = 16
 # The value of each byte as a hexadecimal digit.
 _DIGITS: Final = bytes(
-    int(chr(octet), 16) if octet in b"0123456789abcdefABCDEF" else _NO_DIGIT for octet in range(256)
+    int(chr(octet), 16) if octet in b"0123456789abcdefABCDEF" else _INVALID_DIGIT
+    for octet in range(256)
 )
 
 # A size has at most 15 digits, so it is under 2**60.
@@ -40,7 +41,7 @@ _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
 _TRAILER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t -~\x80-\xff]*")
 
 
-Octets = bytes | memoryview  # A memoryview avoids copying large bodies.
+BytesLike = bytes | memoryview  # A memoryview avoids copying large bodies.
 
 
 class FramingError(Exception):
@@ -51,22 +52,22 @@ class BodyReader(Protocol):
     """
     An incremental decoder that finds the end of a message body.
 
-    `open_ended` is true if the body is delimited by closing the connection. `trailers` holds the
+    `until_close` is true if the body is delimited by closing the connection. `trailers` holds the
     trailer lines, each ending with CRLF.
     """
 
-    open_ended: bool
+    until_close: bool
 
     @property
     def trailers(self) -> bytes: ...
 
-    def take(self, data: Octets) -> tuple[Octets, Octets | None]:
+    def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         """
         Return the content in `data`, and the bytes after the body or None. May raise FramingError.
         """
         ...
 
-    def ends_in(self, data: bytes) -> bool:
+    def would_complete(self, data: bytes) -> bool:
         """Whether `data` would complete the body. Consumes nothing. May raise FramingError."""
         ...
 
@@ -74,39 +75,39 @@ class BodyReader(Protocol):
 class LengthBody:
     """A body of known length."""
 
-    __slots__ = ("left",)
-    open_ended = False
+    __slots__ = ("remaining",)
+    until_close = False
     trailers = b""
 
     def __init__(self, length: int) -> None:
-        self.left = length
+        self.remaining = length
 
-    def take(self, data: Octets) -> tuple[Octets, Octets | None]:
-        left = self.left
+    def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
+        remaining = self.remaining
         size = len(data)
-        if size < left:
-            self.left = left - size
+        if size < remaining:
+            self.remaining = remaining - size
             return data, None
-        self.left = 0
-        if size == left:
+        self.remaining = 0
+        if size == remaining:
             return data, b""
-        return data[:left], data[left:]
+        return data[:remaining], data[remaining:]
 
-    def ends_in(self, data: bytes) -> bool:
-        return len(data) >= self.left
+    def would_complete(self, data: bytes) -> bool:
+        return len(data) >= self.remaining
 
 
-class CloseBody:
+class CloseDelimitedBody:
     """A response body that ends with the connection (RFC 9112 6.3, last case)."""
 
     __slots__ = ()
-    open_ended = True
+    until_close = True
     trailers = b""
 
-    def take(self, data: Octets) -> tuple[Octets, Octets | None]:
+    def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         return data, None
 
-    def ends_in(self, data: bytes) -> bool:
+    def would_complete(self, data: bytes) -> bool:
         return False
 
 
@@ -119,74 +120,74 @@ class ChunkedBody:
     end.
     """
 
-    __slots__ = ("_fields", "_held", "_left", "_want", "trailers")
-    open_ended = False
+    __slots__ = ("_partial", "_remaining", "_state", "_trailer_count", "trailers")
+    until_close = False
 
     def __init__(self) -> None:
-        self._held = b""  # an incomplete line
-        self._left = 0  # bytes remaining in the current chunk
-        self._want = _SIZE
-        self._fields = 0  # lines in `trailers`
+        self._partial = b""  # an incomplete line
+        self._remaining = 0  # bytes remaining in the current chunk
+        self._state = _SIZE
+        self._trailer_count = 0  # lines in `trailers`
         self.trailers = b""
 
-    def take(self, data: Octets) -> tuple[Octets, Octets | None]:
+    def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         data = bytes(data)
-        if self._held:
-            data, self._held = self._held + data, b""
+        if self._partial:
+            data, self._partial = self._partial + data, b""
         pieces: list[bytes] = []
         at = 0
-        if self._want is _SIZE:
-            at = _take_plain(data, pieces)
+        if self._state is _SIZE:
+            at = _decode_chunks_fast(data, pieces)
             if len(data) - at == len(LAST_CHUNK) and data.endswith(LAST_CHUNK):
                 return b"".join(pieces), b""
-        rest = self._take_lines(data, at, pieces)
+        rest = self._decode_chunks(data, at, pieces)
         return b"".join(pieces), rest
 
-    def _take_lines(self, data: bytes, at: int, pieces: list[bytes]) -> bytes | None:
+    def _decode_chunks(self, data: bytes, at: int, pieces: list[bytes]) -> bytes | None:
         """Decode from offset `at` into `pieces`. Return the bytes after the body, or None."""
         size = len(data)
         while True:
-            if self._want is _DATA:
-                piece = data[at : at + self._left]
+            if self._state is _DATA:
+                piece = data[at : at + self._remaining]
                 pieces.append(piece)
                 at += len(piece)
-                self._left -= len(piece)
-                if self._left:
+                self._remaining -= len(piece)
+                if self._remaining:
                     return None
-                self._want = _DATA_END
+                self._state = _DATA_END
             end = data.find(b"\r\n", at, at + self._line_max() + 2)
             if end < 0:
-                self._hold(data[at:], size - at)
+                self._buffer_partial_line(data[at:], size - at)
                 return None
             line = data[at:end]
             at = end + 2
-            if self._want is _DATA_END:
+            if self._state is _DATA_END:
                 if line:
                     raise FramingError("a chunk is longer than its declared size")
-                self._want = _SIZE
-            elif self._want is _SIZE:
-                self._take_size(line)
+                self._state = _SIZE
+            elif self._state is _SIZE:
+                self._parse_chunk_size(line)
             elif not line:
                 return data[at:]
             else:
-                self._take_trailer(line)
+                self._parse_trailer(line)
 
-    def ends_in(self, data: bytes) -> bool:
-        twin = ChunkedBody()
-        twin._held, twin._left, twin._want = self._held, self._left, self._want
-        twin._fields, twin.trailers = self._fields, self.trailers
-        return twin.take(data)[1] is not None
+    def would_complete(self, data: bytes) -> bool:
+        clone = ChunkedBody()
+        clone._partial, clone._remaining, clone._state = self._partial, self._remaining, self._state
+        clone._trailer_count, clone.trailers = self._trailer_count, self.trailers
+        return clone.feed(data)[1] is not None
 
-    def _take_size(self, line: bytes) -> None:
+    def _parse_chunk_size(self, line: bytes) -> None:
         match = _CHUNK_LINE.fullmatch(line)
         if match is None:
             raise FramingError("malformed chunk size")
-        self._left = int(match[1], 16)
-        self._want = _DATA if self._left else _TRAILERS
+        self._remaining = int(match[1], 16)
+        self._state = _DATA if self._remaining else _TRAILERS
 
-    def _take_trailer(self, line: bytes) -> None:
-        self._fields += 1
-        if self._fields > TRAILER_FIELDS_MAX:
+    def _parse_trailer(self, line: bytes) -> None:
+        self._trailer_count += 1
+        if self._trailer_count > TRAILER_FIELDS_MAX:
             raise FramingError(f"more than {TRAILER_FIELDS_MAX} trailer fields")
         self.trailers += line + b"\r\n"
         if len(self.trailers) > TRAILERS_BYTES_MAX or _TRAILER.fullmatch(line) is None:
@@ -194,33 +195,33 @@ class ChunkedBody:
 
     def _line_max(self) -> int:
         """Return the length limit of the current line. Trailers may be longer than size lines."""
-        return TRAILERS_BYTES_MAX if self._want is _TRAILERS else CHUNK_LINE_MAX
+        return TRAILERS_BYTES_MAX if self._state is _TRAILERS else CHUNK_LINE_MAX
 
-    def _hold(self, line: bytes, size: int) -> None:
+    def _buffer_partial_line(self, line: bytes, size: int) -> None:
         """Buffer an incomplete line. Raise FramingError if it can no longer become valid."""
-        limit = 1 if self._want is _DATA_END else self._line_max() + 1
+        limit = 1 if self._state is _DATA_END else self._line_max() + 1
         if size > limit:
             raise FramingError("a chunk size line is too long")
         if b"\n" in line or (b"\r" in line and not line.endswith(b"\r")):
             raise FramingError("bare CR or LF in a chunk size line")
-        if self._want is _DATA_END and line not in (b"", b"\r"):
+        if self._state is _DATA_END and line not in (b"", b"\r"):
             raise FramingError("a chunk is longer than its declared size")
-        self._held = line
+        self._partial = line
 
 
-def _take_plain(data: bytes, pieces: list[bytes]) -> int:
+def _decode_chunks_fast(data: bytes, pieces: list[bytes]) -> int:
     """Fast path: decode leading complete chunks without extensions. Return the bytes consumed."""
     start: i64 = 0
-    whole: i64 = len(data)
+    total: i64 = len(data)
     while True:
         at = start
         size: i64 = 0
-        digits_end: i64 = min(whole, start + _PLAIN_DIGITS_MAX)
-        while at < digits_end and _DIGITS[data[at]] != _NO_DIGIT:
+        digits_end: i64 = min(total, start + _FAST_DIGITS_MAX)
+        while at < digits_end and _DIGITS[data[at]] != _INVALID_DIGIT:
             size = 16 * size + _DIGITS[data[at]]
             at += 1
         end = at + 2 + size
-        if not size or end + 2 > whole or data[at] != _CR or data[at + 1] != _LF:
+        if not size or end + 2 > total or data[at] != _CR or data[at + 1] != _LF:
             return start
         if data[end] != _CR or data[end + 1] != _LF:
             return start
@@ -234,7 +235,7 @@ _DATA_END: Final = "data end"
 _TRAILERS: Final = "trailers"
 
 
-def request_body(fields: RequestFields) -> BodyReader | None:
+def request_body_reader(fields: RequestFields) -> BodyReader | None:
     """Return a reader for a request's body, or None if it has no body (RFC 9112 6.3)."""
     if fields.chunked:
         return ChunkedBody()
@@ -243,19 +244,19 @@ def request_body(fields: RequestFields) -> BodyReader | None:
     return None
 
 
-def response_body(method: bytes, status: int, fields: ResponseFields) -> BodyReader | None:
+def response_body_reader(method: bytes, status: int, fields: ResponseFields) -> BodyReader | None:
     """Return a reader for a final response's body, or None if it has no body (RFC 9112 6.3)."""
     if method == b"HEAD" or status in (204, 304):
         return None
     if fields.chunked:
         return ChunkedBody()
     if fields.length < 0:
-        return CloseBody()
+        return CloseDelimitedBody()
     if fields.length > 0:
         return LengthBody(fields.length)
     return None
 
 
-def chunk(payload: Octets) -> bytes:
+def encode_chunk(payload: BytesLike) -> bytes:
     """Return `payload` as one chunk in canonical form."""
     return b"".join((b"%x\r\n" % len(payload), payload, b"\r\n"))

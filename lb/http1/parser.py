@@ -19,43 +19,53 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import httptools
 
 from lb.errors import BackendError, ClientError
-from lb.http.header_lists import list_items
-from lb.http.header_policy import DROPPED_FROM_REQUEST, ENDS_HERE, folded, tells_who
+from lb.http.header_lists import split_list_header
+from lb.http.header_policy import (
+    DROPPED_FROM_REQUEST,
+    DROPPED_FROM_RESPONSE,
+    fold_name,
+    is_identity_header,
+)
 from lb.http.message import (
-    NAME_KEPT_BYTES_MAX,
-    NAMES_KEPT_MAX,
+    NAME_CACHED_BYTES_MAX,
+    NAMES_CACHED_MAX,
     RequestFields,
     RequestHead,
     ResponseFields,
     ResponseHead,
-    field_values,
+    header_values,
 )
-from lb.http.target import HOST, without_zone
-from lb.http1.start_lines import encoded, judge_response_begun, read_request_line, read_status_line
+from lb.http.target import HOST, strip_ipv6_zone
+from lb.http1.start_lines import (
+    encode_non_ascii,
+    parse_request_line,
+    parse_status_line,
+    validate_partial_response,
+)
 
 if TYPE_CHECKING:
     pass
 
 END_OF_HEAD: Final = b"\r\n\r\n"
-HEAD_REMEMBERED_MAX: Final = 4096  # Bytes. A longer head is parsed again each time.
-REPLY_HEAD_BYTES_MAX: Final = 64 * 1024
-REPLY_FIELDS_MAX: Final = 256
+HEAD_CACHED_MAX: Final = 4096  # Bytes. A longer head is parsed again each time.
+RESPONSE_HEAD_BYTES_MAX: Final = 64 * 1024
+RESPONSE_FIELDS_MAX: Final = 256
 CONNECTION_OPTIONS_MAX: Final = 128  # In all Connection headers of one message together.
 LENGTH_DIGITS_MAX: Final = 18  # Allows any realistic length, and stays below 2**63.
 
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 # A path with one of these may need normalising. A match of `?` ends the search at the query.
-_SPELT = re.compile(rb"\?|%|;|\\|//|/\.")
+_NEEDS_NORMALISING = re.compile(rb"\?|%|;|\\|//|/\.")
 # Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
-_CONNECTION_LOGIN = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
+_CONNECTION_AUTH = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 _TIMEOUT = re.compile(rb"timeout=([0-9]{1,6})")
 
 
-class _Sink:
+class _NullProtocol:
     """A protocol object without callbacks, so that httptools only validates."""
 
 
-_SINK = _Sink()
+_NULL_PROTOCOL = _NullProtocol()
 
 # Headers that are not removed when Connection lists them, because they frame or route the message.
 # The last three are not headers: two connection options and the empty list item.
@@ -64,17 +74,17 @@ _NEVER_NOMINATED: Final = frozenset(
 )
 # Methods that change response framing (RFC 9112 6.3), and the method of the HTTP/2 preface. A
 # case-insensitive server would treat `head` as HEAD, while the proxy would wait for a body.
-_ENDS_OTHERWISE: Final = frozenset({b"CONNECT", b"HEAD", b"PRI"})
+_SPECIAL_METHODS: Final = frozenset({b"CONNECT", b"HEAD", b"PRI"})
 # HTTP equivalents of the gRPC status codes. The client chooses the deadline, so DEADLINE_EXCEEDED
 # maps to 408 and not to 504.
-_CALLS: Final = {
+_GRPC_TO_HTTP: Final = {
     b"%d" % status: same
     for status, same in enumerate(
         (200, 499, 500, 400, 408, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
     )
 }
 # The precondition and range headers (RFC 9110 13.1 and 14.2).
-CONDITIONS: Final = (
+CONDITIONAL_HEADERS: Final = (
     b"if-match", b"if-modified-since", b"if-none-match", b"if-range", b"if-unmodified-since",
     b"range",
 )  # fmt: skip
@@ -82,84 +92,92 @@ CONDITIONS: Final = (
 R = TypeVar("R")
 
 
-def read_request_head(
-    octets: bytes, before: RequestHead | None, line_max: int, fields_max: int
+def parse_request_head(
+    raw: bytes, previous: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead:
     """
     Parse and validate a request head, given with its final empty line.
 
-    `before` is the connection's previous head, whose fields are reused if their bytes are equal.
+    `previous` is the connection's previous head, whose fields are reused if their bytes are equal.
     `line_max` limits the request line in bytes, and `fields_max` the number of header lines. An
     invalid head raises ClientError with the status to return; its hint names any exceeded limit.
     """
-    method, target, minor, line_end = read_request_line(octets)
+    method, target, minor, line_end = parse_request_line(raw)
     if not target.isascii():
         growth = 2 * (len(target) - len(target.decode("ascii", "ignore")))
         if line_end + growth <= line_max:  # Otherwise encoding it would be wasted work.
-            octets = octets.replace(target, encoded(target), 1)
-            return read_request_head(octets, before, line_max, fields_max)
+            raw = raw.replace(target, encode_non_ascii(target), 1)
+            return parse_request_head(raw, previous, line_max, fields_max)
         line_end += growth
     if line_end > line_max:
         raise ClientError(414, "the request line is too long", "limits.request_line")
-    judge_request(octets, method)
+    validate_request(raw, method)
     if method == b"CONNECT":
         raise ClientError(501, "the CONNECT method is not supported")  # Regardless of the target.
-    block = octets[line_end:-2]
-    if before is not None and before.fields.block == block:
-        fields = before.fields
+    block = raw[line_end:-2]
+    if previous is not None and previous.fields.block == block:
+        fields = previous.fields
     else:
-        fields = read_request_fields(block, fields_max)
+        fields = parse_request_fields(block, fields_max)
     if not minor and fields.chunked:
         raise ClientError(400, "Transfer-Encoding is not allowed in HTTP/1.0")  # RFC 9112 6.1
     if fields.host is None and minor:
         raise ClientError(400, "missing Host header")  # RFC 9112 3.2
-    odd = _SPELT.search(target)
-    normal = target[:1] == b"/" and (odd is None or odd[0] == b"?")
-    return RequestHead(octets, method, target, minor, fields, normal)
+    special = _NEEDS_NORMALISING.search(target)
+    normalised = target[:1] == b"/" and (special is None or special[0] == b"?")
+    return RequestHead(raw, method, target, minor, fields, normalised)
 
 
-def read_response_head(octets: bytes, before: ResponseHead | None) -> ResponseHead:
-    """Parse a response head, like `read_request_head`. Raise BackendError if it is invalid."""
-    judge_response(octets)
-    minor, status, line_end = read_status_line(octets)
-    block = octets[line_end:-2]
-    if before is not None and before.fields.block == block:
-        fields = before.fields
+def parse_response_head(raw: bytes, previous: ResponseHead | None) -> ResponseHead:
+    """Parse a response head, like `parse_request_head`. Raise BackendError if it is invalid."""
+    validate_response(raw)
+    minor, status, line_end = parse_status_line(raw)
+    block = raw[line_end:-2]
+    if previous is not None and previous.fields.block == block:
+        fields = previous.fields
     else:
-        fields = read_response_fields(block)
-    return ResponseHead(octets, minor, status, octets[9:line_end], fields)
+        fields = parse_response_fields(block)
+    return ResponseHead(raw, minor, status, raw[9:line_end], fields)
 
 
-def altered(
-    head: RequestHead, *, target: bytes, kept: bytes, host: bytes | None, length: int, chunked: bool
+def modify_request(
+    head: RequestHead,
+    *,
+    target: bytes,
+    forwarded: bytes,
+    host: bytes | None,
+    length: int,
+    chunked: bool,
 ) -> RequestHead:
     """Return a copy of `head` with the given target, headers and framing."""
     fields = head.fields.copy()
-    fields.kept, fields.host = kept, host
+    fields.forwarded, fields.host = forwarded, host
     fields.length, fields.chunked = length, chunked
-    fields.login = b"".join(map(connection_login, field_values(kept, b"authorization")))
-    return RequestHead(head.octets, head.method, target, head.minor, fields)
+    fields.auth_scheme = b"".join(
+        map(connection_auth_scheme, header_values(forwarded, b"authorization"))
+    )
+    return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 
-def with_fields(head: RequestHead, kept: bytes) -> RequestHead:
+def with_headers(head: RequestHead, forwarded: bytes) -> RequestHead:
     """Return a copy of `head` with new header lines. Framing, host and login are unchanged."""
     fields = head.fields.copy()
-    fields.kept = kept
-    return RequestHead(head.octets, head.method, head.target, head.minor, fields)
+    fields.forwarded = forwarded
+    return RequestHead(head.raw, head.method, head.target, head.minor, fields)
 
 
-def counted(head: RequestHead, length: int) -> RequestHead:
+def with_body_length(head: RequestHead, length: int) -> RequestHead:
     """Return a copy of `head` with this body length (-1 for chunked) and without Expect."""
     fields = head.fields.copy()
     fields.length, fields.chunked = length, length < 0
     fields.expects_continue = False
-    return RequestHead(head.octets, head.method, head.target, head.minor, fields)
+    return RequestHead(head.raw, head.method, head.target, head.minor, fields)
 
 
-def judge_request(head: bytes, method: bytes) -> None:
+def validate_request(head: bytes, method: bytes) -> None:
     """Validate a request head with httptools. Raise ClientError 400, or 501 for a bad method."""
     try:
-        httptools.HttpRequestParser(_SINK).feed_data(head)
+        httptools.HttpRequestParser(_NULL_PROTOCOL).feed_data(head)
     except httptools.HttpParserUpgrade:
         pass  # Not an error: `forwarding` handles Upgrade.
     except httptools.HttpParserError as error:
@@ -167,26 +185,26 @@ def judge_request(head: bytes, method: bytes) -> None:
             raise ClientError(400, f"malformed request: {error}") from None
         # httptools knows a fixed set of methods, but HTTP allows any token (RFC 9110 9.1). Validate
         # the rest of the head with a known method.
-        judge_request(b"POST" + head[len(method) :], b"POST")
-        if method.upper() in _ENDS_OTHERWISE:
+        validate_request(b"POST" + head[len(method) :], b"POST")
+        if method.upper() in _SPECIAL_METHODS:
             name = method.decode()
             raise ClientError(
                 501, f"unknown method {name}: method names are case-sensitive"
             ) from None
 
 
-def judge_response(head: bytes) -> None:
+def validate_response(head: bytes) -> None:
     """Validate a response head with httptools. Raise BackendError if it is invalid."""
     try:
-        httptools.HttpResponseParser(_SINK).feed_data(head)
+        httptools.HttpResponseParser(_NULL_PROTOCOL).feed_data(head)
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError as error:
-        judge_response_begun(head)  # This may raise a more specific error.
+        validate_partial_response(head)  # This may raise a more specific error.
         raise BackendError(f"malformed response: {error}") from None
 
 
-def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
+def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
     """
     Parse a request's header section (RFC 9112 5 and 6). `block` starts and ends with CRLF.
 
@@ -195,36 +213,36 @@ def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
             expectation (417) or transfer coding (501).
     """
     fields = RequestFields(block)
-    lines = _lines(block)
+    lines = _split_lines(block)
     if lines is None:
         raise ClientError(400, "bare CR, LF or NUL in the request headers")
     if len(lines) > fields_max:
         raise ClientError(431, "too many header fields", "limits.headers")
-    kept = [b""]
+    forwarded = [b""]
     nominated: set[bytes] = set()
     for line in lines:
         name, colon, value = line.partition(b":")
-        rule = _rules_of_requests.get(name) or _request_rule(name)
+        rule = _request_rule_memo.get(name) or _find_request_rule(name)
         if rule is None or not colon:
             raise ClientError(400, "malformed header field")
-        if rule is _keep or rule is _request_authorization:
-            kept.append(line)
-        if rule is not _keep:
+        if rule is _forward_header or rule is _parse_authorization:
+            forwarded.append(line)
+        if rule is not _forward_header:
             rule(fields, value.strip(b" \t"), nominated)
     if fields.chunked and fields.length >= 0:
         raise ClientError(
             400, "Content-Length and Transfer-Encoding must not both be present"
         )  # RFC 9112 6.1
     options = _apply_hop_by_hop(fields, nominated)
-    fields.kept = _join_kept(kept, options)
-    if fields.claims:
-        fields.claims = _join_kept(_claims_in(lines), options)
+    fields.forwarded = _join_forwarded(forwarded, options)
+    if fields.identity:
+        fields.identity = _join_forwarded(_identity_lines(lines), options)
     return fields
 
 
 def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[bytes]:
     """Apply all Connection, Upgrade and TE headers of a request; return Connection's options."""
-    options = _options_in(connection)
+    options = _parse_connection_options(connection)
     if options is None:
         raise ClientError(
             400, f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options"
@@ -233,40 +251,40 @@ def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[byte
     if b"upgrade" not in options:
         fields.upgrade = b""  # RFC 9110 7.8
     if fields.te and fields.te != b"trailers":
-        fields.te = b"trailers" if b"trailers" in list_items([fields.te]) else b""
+        fields.te = b"trailers" if b"trailers" in split_list_header([fields.te]) else b""
     return options
 
 
-def read_response_fields(block: bytes) -> ResponseFields:
+def parse_response_fields(block: bytes) -> ResponseFields:
     """Parse a response's header section. Raise BackendError if it is invalid."""
     fields = ResponseFields(block)
-    lines = _lines(block)
+    lines = _split_lines(block)
     if lines is None:
         raise BackendError("bare CR, LF or NUL in the response headers")
-    if len(lines) > REPLY_FIELDS_MAX:
-        raise BackendError(f"more than {REPLY_FIELDS_MAX} header fields")
-    kept = [b""]
+    if len(lines) > RESPONSE_FIELDS_MAX:
+        raise BackendError(f"more than {RESPONSE_FIELDS_MAX} header fields")
+    forwarded = [b""]
     nominated: set[bytes] = set()
     for line in lines:
         name, colon, value = line.partition(b":")
-        rule = _rules_of_responses.get(name) or _response_rule(name)
+        rule = _response_rule_memo.get(name) or _find_response_rule(name)
         if rule is None or not colon:
             raise BackendError("malformed header field")
-        if rule is not _keep:
+        if rule is not _forward_header:
             rule(fields, value.strip(b" \t"), nominated)
-        if rule is _keep or rule is _response_date or rule is _response_call:
-            kept.append(line)
+        if rule is _forward_header or rule is _parse_date or rule is _parse_grpc_status:
+            forwarded.append(line)
     if fields.chunked and fields.length >= 0:
         raise BackendError("Content-Length and Transfer-Encoding must not both be present")
-    options = _options_in(nominated)
+    options = _parse_connection_options(nominated)
     if options is None:
         raise BackendError(f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options")
-    fields.close, fields.persists = b"close" in options, b"keep-alive" in options
-    fields.kept = _join_kept(kept, options)
+    fields.close, fields.persistent = b"close" in options, b"keep-alive" in options
+    fields.forwarded = _join_forwarded(forwarded, options)
     return fields
 
 
-def _options_in(values: set[bytes]) -> set[bytes] | None:
+def _parse_connection_options(values: set[bytes]) -> set[bytes] | None:
     """
     Return the options in the values of Connection headers, or None if there are too many.
 
@@ -280,37 +298,44 @@ def _options_in(values: set[bytes]) -> set[bytes] | None:
     return {option.strip(b" \t") for option in options}
 
 
-def _claims_in(lines: list[bytes]) -> list[bytes]:
-    return [b"", *(line for line in lines if _request_rule(line.partition(b":")[0]) is _claim)]
+def _identity_lines(lines: list[bytes]) -> list[bytes]:
+    return [
+        b"",
+        *(
+            line
+            for line in lines
+            if _find_request_rule(line.partition(b":")[0]) is _flag_identity_header
+        ),
+    ]
 
 
-def connection_login(authorization: bytes) -> bytes:
+def connection_auth_scheme(authorization: bytes) -> bytes:
     """Return the scheme of an Authorization value if it is connection-based, otherwise b""."""
-    match = _CONNECTION_LOGIN.match(authorization)
+    match = _CONNECTION_AUTH.match(authorization)
     return b"" if match is None else match[0]
 
 
-def status_of_call(value: bytes) -> int:
+def grpc_to_http_status(value: bytes) -> int:
     """Return the HTTP equivalent of a `grpc-status` value (google/rpc/code.proto)."""
-    return _CALLS.get(value, 500)  # gRPC clients also treat an invalid code as UNKNOWN.
+    return _GRPC_TO_HTTP.get(value, 500)  # gRPC clients also treat an invalid code as UNKNOWN.
 
 
-def _lines(block: bytes) -> list[bytes] | None:
+def _split_lines(block: bytes) -> list[bytes] | None:
     """Split a header block into lines. Return None if it has a bare CR, a bare LF or a NUL."""
     # splitlines() also splits at a bare CR or LF, which gives more lines than there are CRLFs.
     lines = block[2:-2].splitlines() if len(block) > 2 else []
     return lines if len(lines) == block.count(b"\r\n") - 1 and 0 not in block else None
 
 
-def _join_kept(kept: list[bytes], nominated: set[bytes]) -> bytes:
+def _join_forwarded(forwarded: list[bytes], nominated: set[bytes]) -> bytes:
     """Join lines, each preceded by CRLF, except those that Connection lists (RFC 9110 7.6.1)."""
-    leaving = nominated - _NEVER_NOMINATED
-    if leaving:
-        kept = [line for line in kept if line.partition(b":")[0].lower() not in leaving]
-    return b"\r\n".join(kept)
+    dropped = nominated - _NEVER_NOMINATED
+    if dropped:
+        forwarded = [line for line in forwarded if line.partition(b":")[0].lower() not in dropped]
+    return b"\r\n".join(forwarded)
 
 
-def _read_length(known: int, value: bytes) -> int:
+def _parse_length(known: int, value: bytes) -> int:
     """Parse a Content-Length. Return -1 if it is invalid or conflicts with the `known` one."""
     # int() would accept +5, 1_0 and surrounding whitespace.
     if not value.isdigit() or len(value) > LENGTH_DIGITS_MAX:
@@ -319,22 +344,22 @@ def _read_length(known: int, value: bytes) -> int:
     return length if known in (-1, length) else -1
 
 
-def _request_host(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_host(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if fields.host is not None:
         raise ClientError(400, "more than one Host header")  # RFC 9112 3.2
     if HOST.fullmatch(value) is None:
         raise ClientError(400, "malformed Host")
-    fields.host = without_zone(value)
+    fields.host = strip_ipv6_zone(value)
 
 
-def _request_length(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_request_length(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     # Reject a repeated Content-Length even if it is equal: another parser may read it differently.
-    if fields.length >= 0 or (length := _read_length(-1, value)) < 0:
+    if fields.length >= 0 or (length := _parse_length(-1, value)) < 0:
         raise ClientError(400, "malformed Content-Length")
     fields.length = length
 
 
-def _request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if fields.chunked:
         raise ClientError(400, "more than one Transfer-Encoding")
     if value.lower() != b"chunked":
@@ -344,157 +369,169 @@ def _request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     fields.chunked = True
 
 
-def _request_connection(fields: RequestFields, value: bytes, nominated: set[bytes]) -> None:
+def _parse_request_connection(fields: RequestFields, value: bytes, nominated: set[bytes]) -> None:
     if value != b"keep-alive":  # The most common value, and already the default.
         nominated.add(value)
 
 
-def _request_upgrade(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_request_upgrade(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     fields.upgrade = value.lower()
 
 
-def _response_upgrade(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_response_upgrade(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.upgrade = value.lower()
 
 
-def _request_te(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_te(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     fields.te = fields.te + b"," + value if fields.te else value  # Reduced once all are read.
 
 
-def _trailer(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_trailer(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.trailer = fields.trailer + b", " + value if fields.trailer else value
 
 
-def _request_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if value.lower() != b"100-continue":
         raise ClientError(417, "unsupported Expect header value")  # RFC 9110 10.1.1
     fields.expects_continue = True
 
 
-def _request_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.login = fields.login or connection_login(value)  # The line is also forwarded.
+def _parse_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+    fields.auth_scheme = fields.auth_scheme or connection_auth_scheme(
+        value
+    )  # The line is also forwarded.
 
 
-def _request_hops(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_max_forwards(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if not value.isdigit() or len(value) > LENGTH_DIGITS_MAX:
         raise ClientError(400, "malformed Max-Forwards")
-    fields.hops = int(value)
+    fields.max_forwards = int(value)
 
 
-def _request_via(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_via(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     fields.via = fields.via + b", " + value if fields.via else value
 
 
-def _response_length(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    if (length := _read_length(fields.length, value)) < 0:
+def _parse_response_length(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+    if (length := _parse_length(fields.length, value)) < 0:
         raise BackendError("malformed Content-Length")
     fields.length = length
 
 
-def _response_coding(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_response_coding(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     if fields.chunked or value.lower() != b"chunked":
         raise BackendError("unsupported Transfer-Encoding: only chunked is supported")
     fields.chunked = True
 
 
-def _response_connection(fields: ResponseFields, value: bytes, nominated: set[bytes]) -> None:
+def _parse_response_connection(fields: ResponseFields, value: bytes, nominated: set[bytes]) -> None:
     nominated.add(value)
 
 
-def _response_keep_alive(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    read_keep_alive(fields, value)
+def _parse_response_keep_alive(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+    parse_keep_alive(fields, value)
 
 
-def read_keep_alive(fields: ResponseFields, value: bytes) -> None:
+def parse_keep_alive(fields: ResponseFields, value: bytes) -> None:
     """Record the backend's idle timeout from a Keep-Alive value, if it has one."""
     match = _TIMEOUT.search(value.lower())
     if match is not None:
         fields.keep_alive = int(match[1])
 
 
-def _response_date(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    fields.dated = True  # The line is also forwarded.
+def _parse_date(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+    fields.has_date = True  # The line is also forwarded.
 
 
-def _response_call(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    fields.call = status_of_call(value)  # The line is also forwarded.
+def _parse_grpc_status(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+    fields.grpc_status = grpc_to_http_status(value)  # The line is also forwarded.
 
 
-def _keep(fields: Any, value: bytes, _: set[bytes]) -> None:
+def _forward_header(fields: Any, value: bytes, _: set[bytes]) -> None:
     raise AssertionError("internal error: a placeholder header handler was called")
 
 
-def _drop(fields: Any, value: bytes, _: set[bytes]) -> None:
+def _drop_header(fields: Any, value: bytes, _: set[bytes]) -> None:
     """Drop the header."""
 
 
-def _claim(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _flag_identity_header(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     """Flag that there are identity headers. They are collected after all lines have been read."""
-    fields.claims = b"some"
+    fields.identity = b"some"
 
 
 _RequestRule = Callable[[RequestFields, bytes, set[bytes]], None]
 _ResponseRule = Callable[[ResponseFields, bytes, set[bytes]], None]
 
 _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
-    b"authorization": _request_authorization,
-    b"connection": _request_connection,
-    b"content-length": _request_length,
-    b"expect": _request_expect,
-    b"host": _request_host,
-    b"max-forwards": _request_hops,
-    b"te": _request_te,
-    b"trailer": _trailer,
-    b"transfer-encoding": _request_coding,
-    b"upgrade": _request_upgrade,
-    b"via": _request_via,
+    b"authorization": _parse_authorization,
+    b"connection": _parse_request_connection,
+    b"content-length": _parse_request_length,
+    b"expect": _parse_expect,
+    b"host": _parse_host,
+    b"max-forwards": _parse_max_forwards,
+    b"te": _parse_te,
+    b"trailer": _parse_trailer,
+    b"transfer-encoding": _parse_request_coding,
+    b"upgrade": _parse_request_upgrade,
+    b"via": _parse_via,
 }
 # Request headers that are parsed or dropped, and not simply forwarded.
-WITH_RULES: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES)
+SPECIAL_REQUEST_HEADERS: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES)
 _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
-    b"connection": _response_connection,
-    b"content-length": _response_length,
-    b"date": _response_date,
-    b"grpc-status": _response_call,
-    b"keep-alive": _response_keep_alive,
-    b"trailer": _trailer,
-    b"transfer-encoding": _response_coding,
-    b"upgrade": _response_upgrade,
+    b"connection": _parse_response_connection,
+    b"content-length": _parse_response_length,
+    b"date": _parse_date,
+    b"grpc-status": _parse_grpc_status,
+    b"keep-alive": _parse_response_keep_alive,
+    b"trailer": _parse_trailer,
+    b"transfer-encoding": _parse_response_coding,
+    b"upgrade": _parse_response_upgrade,
 }
 # The same for responses.
-WITH_RULES_IN_RESPONSES: Final = ENDS_HERE | frozenset(_RESPONSE_RULES)
+SPECIAL_RESPONSE_HEADERS: Final = DROPPED_FROM_RESPONSE | frozenset(_RESPONSE_RULES)
 
 
 # Memoised rules, keyed by the header name as it was spelled.
-_rules_of_requests: Final[dict[bytes, _RequestRule]] = {}
-_rules_of_responses: Final[dict[bytes, _ResponseRule]] = {}
+_request_rule_memo: Final[dict[bytes, _RequestRule]] = {}
+_response_rule_memo: Final[dict[bytes, _ResponseRule]] = {}
 
 
-def _request_rule(name: bytes) -> _RequestRule | None:
+def _find_request_rule(name: bytes) -> _RequestRule | None:
     """Look up and memoise the rule for a request header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    plain = folded(lower)
-    passes_for_another = plain != lower and (plain in WITH_RULES or tells_who(plain))
+    plain = fold_name(lower)
+    is_lookalike = plain != lower and (
+        plain in SPECIAL_REQUEST_HEADERS or is_identity_header(plain)
+    )
     # Underscores are allowed in metadata keys (x-amz-meta-my_key), because those are signed.
     dropped = lower in DROPPED_FROM_REQUEST or b"_" in lower.partition(b"-meta-")[0]
-    other = _drop if dropped or passes_for_another else _claim if tells_who(lower) else _keep
-    return _remember(_rules_of_requests, name, _REQUEST_RULES.get(lower, other))
+    other = (
+        _drop_header
+        if dropped or is_lookalike
+        else _flag_identity_header
+        if is_identity_header(lower)
+        else _forward_header
+    )
+    return _cache_rule(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
 
 
-def _response_rule(name: bytes) -> _ResponseRule | None:
+def _find_response_rule(name: bytes) -> _ResponseRule | None:
     """Look up and memoise the rule for a response header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    rule = _RESPONSE_RULES.get(lower, _drop if lower in ENDS_HERE else _keep)
-    return _remember(_rules_of_responses, name, rule)
+    rule = _RESPONSE_RULES.get(
+        lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_header
+    )
+    return _cache_rule(_response_rule_memo, name, rule)
 
 
-def _remember(rules: dict[bytes, R], name: bytes, rule: R) -> R:
-    if len(rules) >= NAMES_KEPT_MAX:
+def _cache_rule(rules: dict[bytes, R], name: bytes, rule: R) -> R:
+    if len(rules) >= NAMES_CACHED_MAX:
         rules.clear()
-    if len(name) <= NAME_KEPT_BYTES_MAX:
+    if len(name) <= NAME_CACHED_BYTES_MAX:
         rules[name] = rule
     return rule

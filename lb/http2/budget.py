@@ -30,8 +30,8 @@ READER_S: Final = 10.0
 NEWCOMER_S: Final = 0.1  # is added to each stall time, so that size decides among newcomers
 
 
-class Account(ABC):
-    """The part of a `Budget` that one connection uses."""
+class MemoryAccount(ABC):
+    """The part of a `MemoryBudget` that one connection uses."""
 
     __slots__ = ("_credit", "_moved", "_moved_at", "_reads_until", "_reviewed_at", "charge", "held")
 
@@ -43,28 +43,28 @@ class Account(ABC):
         self._moved_at = self._reads_until = self._reviewed_at = now
 
     @abstractmethod
-    def measure(self) -> int:
+    def measure_memory(self) -> int:
         """Return the number of bytes that the connection holds now."""
 
     @abstractmethod
-    def transferred(self) -> int:
+    def bytes_transferred(self) -> int:
         """Return the number of body bytes that have reached the client or a backend so far."""
 
-    def invited(self) -> int:
+    def bytes_within_window(self) -> int:
         """Return the number of held bytes that the client sent within a window that we granted."""
         return 0
 
     @abstractmethod
-    def shed(self, size: int) -> None:
+    def shed_memory(self, size: int) -> None:
         """Free at least `size` bytes, by resetting streams or by closing the connection."""
 
-    def start(self, now: float) -> None:
+    def start_stall_clock(self, now: float) -> None:
         """Note that the connection begins to hold memory, so it has not stalled yet."""
         self._moved_at = now
 
-    def review(self, now: float) -> None:
+    def update_charge(self, now: float) -> None:
         """Update the credit and the charge."""
-        moved = self.transferred() - self._moved
+        moved = self.bytes_transferred() - self._moved
         if moved < PROGRESS_BYTES_MIN:
             moved = 0
         else:
@@ -74,14 +74,14 @@ class Account(ABC):
         self._credit = (self._credit + moved) * CREDIT_S / (CREDIT_S + now - self._reviewed_at)
         self._reviewed_at = now
         credit = max(int(self._credit), READER_BYTES if now < self._reads_until else 0)
-        self.charge = max(0, self.held - credit - self.invited())
+        self.charge = max(0, self.held - credit - self.bytes_within_window())
 
     def stalled_for(self, now: float) -> float:
         """Return the seconds since the connection last made progress."""
         return now - self._moved_at + NEWCOMER_S
 
 
-class Budget:
+class MemoryBudget:
     """Adds up the accounts of one worker and keeps their sum within the limits, in bytes."""
 
     __slots__ = ("_accounts", "_review_at", "held", "limit", "stalled_limit")
@@ -92,36 +92,36 @@ class Budget:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = 0
-        self._accounts: dict[Account, None] = {}  # those that hold anything, oldest first
+        self._accounts: dict[MemoryAccount, None] = {}  # those that hold anything, oldest first
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
 
     @property
-    def tight(self) -> bool:
+    def under_pressure(self) -> bool:
         """Whether connections have to keep to their share."""
         return self.held * 2 > self.stalled_limit
 
     @property
-    def share(self) -> int:
+    def fair_share(self) -> int:
         """The bytes of responses that may wait for one client while the budget is tight."""
         share = self.stalled_limit // 4 // max(1, len(self._accounts))
         return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
 
-    def report(self, account: Account, size: int, now: float) -> list[Account]:
+    def report_usage(self, account: MemoryAccount, size: int, now: float) -> list[MemoryAccount]:
         """Record that an account holds `size` bytes; return the accounts that were shed."""
-        self._record(account, size, now)
-        return self.review(now) if self.held > self._review_at else []
+        self._record_usage(account, size, now)
+        return self.enforce_limits(now) if self.held > self._review_at else []
 
-    def review(self, now: float) -> list[Account]:
+    def enforce_limits(self, now: float) -> list[MemoryAccount]:
         """
         Measure all accounts and shed those that exceed the limits; return these.
 
         Call this regularly too, because credit expires and socket buffers drain without a report.
         """
         for account in tuple(self._accounts):
-            self._record(account, account.measure(), now)
-            account.review(now)
+            self._record_usage(account, account.measure_memory(), now)
+            account.update_charge(now)
         charged = sum([each.charge for each in self._accounts])
-        shed: list[Account] = []
+        shed: list[MemoryAccount] = []
         # A margin below each limit keeps the next few bytes from causing another review.
         stalled_goal, goal = self.stalled_limit * 7 // 8, self.limit * 15 // 16
         if charged > stalled_goal or self.held > goal:
@@ -134,20 +134,20 @@ class Budget:
                 if excess <= 0:
                     break
                 before = account.held
-                account.shed(excess)
-                self._record(account, account.measure(), now)
+                account.shed_memory(excess)
+                self._record_usage(account, account.measure_memory(), now)
                 charged -= min(before - account.held, account.charge)
                 shed.append(account)
         self._review_at = min(self.held + self.stalled_limit - charged, self.limit)
         return shed
 
-    def _record(self, account: Account, size: int, now: float) -> None:
+    def _record_usage(self, account: MemoryAccount, size: int, now: float) -> None:
         if size <= UNCOUNTED_BYTES_MAX:
             size = 0
             self._accounts.pop(account, None)
         elif not account.held:
             self._accounts[account] = None
-            account.start(now)
+            account.start_stall_clock(now)
         change = size - account.held
         self.held += change
         account.held = size

@@ -26,48 +26,54 @@ from lb.http2.events import (
     SettingsReceived,
     TrailersReceived,
 )
-from lb.http2.flow_control import Promises
+from lb.http2.flow_control import WindowBudget
 from lb.http2.hpack import Decoder, Field, HpackError
 from lb.http2.sender import (
     ACK,
+    CLOSED_STREAMS_MAX,
+    CONTINUATION,
     DATA,
     END_HEADERS,
     END_STREAM,
-    FRAME,
     FRAME_BYTES_MAX,
+    FRAME_HEADER,
     GOAWAY,
-    GONE_MAX,
     HEADERS,
-    MORE,
     PADDED,
     PING,
     PREFACE,
     PRIORITIZED,
     PRIORITY,
-    PUSH,
-    RESET,
+    PUSH_PROMISE,
+    RST_STREAM,
     SETTINGS,
-    WINDOW,
     WINDOW_MAX,
+    WINDOW_UPDATE,
     Sender,
 )
-from lb.http2.stream import UNKNOWN, Stream, check_trailers, request_length, response_length
+from lb.http2.stream import (
+    UNKNOWN,
+    Stream,
+    check_trailers,
+    validate_request_headers,
+    validate_response_headers,
+)
 
-ODD_MAX: Final = 1000  # frames that make no progress, since the last one that did
+OVERHEAD_FRAMES_MAX: Final = 1000  # frames that make no progress, since the last one that did
 ACKNOWLEDGEMENTS_MAX: Final = 100  # unwritten SETTINGS and PING acknowledgements
 UNWRITTEN_MAX: Final = 20_000  # frame headers and payloads that wait for a peer that keeps sending
 SETTINGS_MAX: Final = 32  # parameters per SETTINGS frame
 
-_SIZES: Final = {PRIORITY: 5, RESET: 4, PING: 8, WINDOW: 4}
+_PAYLOAD_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 
 
-class BreachError(Exception):
+class H2ConnectionError(Exception):
     """A connection error (RFC 9113 5.4.1): send GOAWAY with `code` and close."""
 
-    def __init__(self, code: int, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, code: int, reason: str) -> None:
+        super().__init__(reason)
         self.code = code
-        self.why = why
+        self.reason = reason
 
 
 class Limits:
@@ -89,46 +95,64 @@ class Limits:
 class Connection(Sender):
     """An HTTP/2 endpoint. Adds the handling of received frames to `Sender`."""
 
-    __slots__ = ("_block_flags", "_block_frames", "_block_of", "_block_size", "_decoder",
-                 "_greeted", "_judged", "_length", "_limits", "_partial", "_preface")  # fmt: skip
+    __slots__ = (
+        "_block_flags",
+        "_block_frames",
+        "_block_size",
+        "_block_stream",
+        "_decoder",
+        "_got_settings",
+        "_length",
+        "_limits",
+        "_partial",
+        "_preface",
+        "_validated",
+    )  # fmt: skip
 
     def __init__(
-        self, settings: Mapping[int, int], limits: Limits, promises: Promises, *, server: bool
+        self, settings: Mapping[int, int], limits: Limits, budget: WindowBudget, *, server: bool
     ) -> None:
-        super().__init__(settings, promises, server=server)
+        super().__init__(settings, budget, server=server)
         self._limits = limits
         self._decoder = Decoder(limits.head_bytes, limits.fields, limits.entries)
-        self._greeted = False
+        self._got_settings = False
         self._preface = PREFACE if server else b""  # the client preface, until it is received
         self._partial = b""  # an incomplete frame
         self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
-        self._block_of = self._block_size = 0
+        self._block_stream = self._block_size = 0
         self._block_flags = 0
         # the last valid request, to skip revalidation
-        self._judged: tuple[Field, ...] | None = None
+        self._validated: tuple[Field, ...] | None = None
         self._length = UNKNOWN  # that request's Content-Length
 
     @property
-    def reads_head(self) -> bool:
+    def awaits_continuation(self) -> bool:
         """Whether a header block is incomplete and awaits a CONTINUATION frame."""
-        return self._block_of != 0
+        return self._block_stream != 0
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """The bytes of memory in queued bodies, unwritten frames and incomplete input."""
-        return self._queues_held + self.backlog + len(self._partial) + self._decoder.held
+        return (
+            self._queue_memory
+            + self.backlog_bytes
+            + len(self._partial)
+            + self._decoder.buffered_bytes
+        )
 
     def discard(self) -> None:
-        """Close, and free all that `held` counts. No further frame is sent or received."""
+        """
+        Close, and free all that `buffered_bytes` counts. No further frame is sent or received.
+        """
         self._closed = True
         for stream in self.streams.values():
             stream.queue.clear()
             stream.trailers = None
-            stream.queued = stream.held = 0
+            stream.queued = stream.memory = 0
         self._ready.clear()
         self._decoder.discard()
         self._out, self._partial = [], b""
-        self.queued = self._queues_held = self._out_size = self._block_of = 0
+        self.queued = self._queue_memory = self._out_size = self._block_stream = 0
 
     # Receiving frames.
 
@@ -145,24 +169,26 @@ class Connection(Sender):
         count = at = 0
         try:
             if self._preface:
-                at = self._take_preface(data)
+                at = self._read_preface(data)
             while len(data) - at >= 9 and not self._preface:
-                high, low, kind, flags, number = FRAME.unpack_from(data, at)
+                high, low, kind, flags, stream_id = FRAME_HEADER.unpack_from(data, at)
                 end = at + 9 + (high << 16 | low)
                 if end - at > 9 + FRAME_BYTES_MAX:
-                    raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
+                    raise H2ConnectionError(
+                        ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large"
+                    )
                 if end > len(data):
                     break
-                self._take(kind, flags, number & WINDOW_MAX, data[at + 9 : end])
+                self._dispatch_frame(kind, flags, stream_id & WINDOW_MAX, data[at + 9 : end])
                 at = end
                 count += 1
                 if len(self._out) > UNWRITTEN_MAX:
-                    raise BreachError(
+                    raise H2ConnectionError(
                         ErrorCode.ENHANCE_YOUR_CALM,
                         "too many received HTTP/2 frames are waiting to be processed",
                     )
-        except BreachError as breach:
-            self._fail(breach.code, breach.why)
+        except H2ConnectionError as error:
+            self._fail_connection(error.code, error.reason)
             return count
         self._partial = data[at:]
         return count
@@ -174,415 +200,436 @@ class Connection(Sender):
             self._events = []
         return events
 
-    def _take_preface(self, data: bytes) -> int:
+    def _read_preface(self, data: bytes) -> int:
         if not data.startswith(PREFACE[: len(data)]):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
         if len(data) < len(PREFACE):
             return 0
         self._preface = b""
         return len(PREFACE)
 
-    def _take(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if self._block_of and (kind != MORE or number != self._block_of):
-            raise BreachError(
+    def _dispatch_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if self._block_stream and (kind != CONTINUATION or stream_id != self._block_stream):
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "another frame interrupted an HTTP/2 header block"
             )
         if kind == HEADERS:
-            self._take_headers(flags, number, payload)
+            self._on_headers(flags, stream_id, payload)
         elif kind == DATA:
-            self._take_data(flags, number, payload)
-        elif not self._greeted and kind != SETTINGS:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS")
-        elif kind == WINDOW and len(payload) == 4:
-            self._take_window(number, int.from_bytes(payload, "big") & WINDOW_MAX)
+            self._on_data(flags, stream_id, payload)
+        elif not self._got_settings and kind != SETTINGS:
+            raise H2ConnectionError(
+                ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS"
+            )
+        elif kind == WINDOW_UPDATE and len(payload) == 4:
+            self._on_window_update(stream_id, int.from_bytes(payload, "big") & WINDOW_MAX)
         elif kind == SETTINGS:
-            self._take_settings(flags, number, payload)
-        elif kind == MORE:
-            self._take_more(flags, payload)
-        elif kind <= WINDOW:
-            self._take_rare(kind, flags, number, payload)
+            self._on_settings(flags, stream_id, payload)
+        elif kind == CONTINUATION:
+            self._on_continuation(flags, payload)
+        elif kind <= WINDOW_UPDATE:
+            self._on_control_frame(kind, flags, stream_id, payload)
         else:
-            self._mind_odd()  # Unknown frame types are ignored (RFC 9113 5.5).
+            self._count_overhead_frame()  # Unknown frame types are ignored (RFC 9113 5.5).
 
-    def _mind_odd(self) -> None:
-        """Count a frame that makes no progress. More than `ODD_MAX` are a connection error."""
-        self._odd += 1
-        if self._odd > ODD_MAX:
-            raise BreachError(
+    def _count_overhead_frame(self) -> None:
+        """
+        Count a frame that makes no progress. More than `OVERHEAD_FRAMES_MAX` are a connection
+        error.
+        """
+        self._overhead_frames += 1
+        if self._overhead_frames > OVERHEAD_FRAMES_MAX:
+            raise H2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM, "too many HTTP/2 frames that make no progress"
             )
 
-    def _take_data(self, flags: int, number: int, payload: bytes) -> None:
-        self.room -= len(payload)
-        if self.room < 0:
-            raise BreachError(
+    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        self.recv_window -= len(payload)
+        if self.recv_window < 0:
+            raise H2ConnectionError(
                 ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection's flow-control window"
             )
-        stream = self.streams.get(number)
-        if stream is None or stream.whole:
-            self._misplaced(number, stream, empty=not payload)
-            self.open_up()
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.remote_closed:
+            self._on_unexpected_data(stream_id, stream, empty=not payload)
+            self.update_connection_window()
             return
-        stream.room -= len(payload)
-        self._invited -= len(payload)
+        stream.recv_window -= len(payload)
+        self._stream_windows -= len(payload)
         if flags & PADDED:
-            payload = _unpadded(payload)
-        stream.came += len(payload)
-        stream.whole = flags & END_STREAM != 0
-        if stream.room < 0:
-            self._refuse(
+            payload = _strip_padding(payload)
+        stream.received += len(payload)
+        stream.remote_closed = flags & END_STREAM != 0
+        if stream.recv_window < 0:
+            self._fail_stream(
                 stream,
                 ErrorCode.FLOW_CONTROL_ERROR,
                 "DATA exceeds the stream's flow-control window",
             )
-        elif not stream.began:
-            self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "DATA before HEADERS")
-        elif stream.lacks():
-            self._refuse(
+        elif not stream.got_headers:
+            self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "DATA before HEADERS")
+        elif stream.length_mismatch():
+            self._fail_stream(
                 stream, ErrorCode.PROTOCOL_ERROR, "the body length does not match Content-Length"
             )
         else:
             if payload:
-                self._odd = min(self._odd, 0)
+                self._overhead_frames = min(self._overhead_frames, 0)
                 stream.unread += len(payload)
                 self.unread += len(payload)
-            elif not stream.whole:
-                self._mind_odd()
-                self._invite(stream, at_least=stream.size // 4)  # Padding also uses up the window.
-                self.open_up()
-            self._deliver(stream, payload)
-            if stream.whole and stream.ended:
-                self._close(stream, 0)
+            elif not stream.remote_closed:
+                self._count_overhead_frame()
+                self._update_stream_window(
+                    stream, at_least=stream.target_window // 4
+                )  # Padding also uses up the window.
+                self.update_connection_window()
+            self._emit_data(stream, payload)
+            if stream.remote_closed and stream.local_closed:
+                self._close_stream(stream, 0)
 
-    def _deliver(self, stream: Stream, payload: bytes) -> None:
+    def _emit_data(self, stream: Stream, payload: bytes) -> None:
         """Emit `DataReceived`, merging consecutive frames of one stream into one event."""
-        before = self._events[-1] if self._events else None
-        if isinstance(before, DataReceived) and before.stream_id == stream.id:
-            before.pieces.append(payload)
-            before.end_stream = stream.whole
+        previous = self._events[-1] if self._events else None
+        if isinstance(previous, DataReceived) and previous.stream_id == stream.id:
+            previous.pieces.append(payload)
+            previous.end_stream = stream.remote_closed
         else:
-            self._events.append(DataReceived(stream.id, payload, stream.whole))
+            self._events.append(DataReceived(stream.id, payload, stream.remote_closed))
 
-    def _misplaced(self, number: int, stream: Stream | None, *, empty: bool) -> None:
+    def _on_unexpected_data(self, stream_id: int, stream: Stream | None, *, empty: bool) -> None:
         """Handle DATA on a stream that is idle, half-closed (remote) or closed."""
         if stream is not None:
-            self._refuse(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
-        elif self._is_idle(number):
-            raise BreachError(
+            self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
+        elif self._is_idle_stream(stream_id):
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR,
                 "received a frame for an HTTP/2 stream that was never opened",
             )
-        elif not self._gone.get(number, True):
-            self._mind_odd()
-            self._frame(RESET, 0, number, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
+        elif not self._closed_streams.get(stream_id, True):
+            self._count_overhead_frame()
+            self._write_frame(RST_STREAM, 0, stream_id, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
         elif empty:
-            self._mind_odd()
+            self._count_overhead_frame()
 
-    def _is_idle(self, number: int) -> bool:
-        return not number or number > (self._last if self._server else self._next - 2)
+    def _is_idle_stream(self, stream_id: int) -> bool:
+        return not stream_id or stream_id > (
+            self._last_peer_id if self._server else self._next_id - 2
+        )
 
-    def _take_headers(self, flags: int, number: int, payload: bytes) -> None:
-        if number % 2 == 0 or not self._greeted:
-            raise BreachError(
+    def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if stream_id % 2 == 0 or not self._got_settings:
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "a HEADERS frame is not allowed on this HTTP/2 stream"
             )
-        on_itself = False
+        self_dependent = False
         if flags & PADDED:
-            payload = _unpadded(payload)
+            payload = _strip_padding(payload)
         if flags & PRIORITIZED:
             if len(payload) < 5:
-                raise BreachError(
+                raise H2ConnectionError(
                     ErrorCode.FRAME_SIZE_ERROR,
                     "an HTTP/2 HEADERS frame is too short for its priority fields",
                 )
-            on_itself = int.from_bytes(payload[:4], "big") & WINDOW_MAX == number
+            self_dependent = int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id
             payload = payload[5:]
         ends = flags & END_STREAM != 0
         if flags & END_HEADERS:
-            self._take_block(number, payload, ends=ends)
-            if on_itself and (stream := self.streams.get(number)) is not None:
-                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 stream priority")
+            self._on_header_block(stream_id, payload, ends=ends)
+            if self_dependent and (stream := self.streams.get(stream_id)) is not None:
+                self._fail_stream(
+                    stream, ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 stream priority"
+                )
         else:
-            self._block_of, self._block_flags = number, flags
+            self._block_stream, self._block_flags = stream_id, flags
             self._block_frames, self._block_size = 1, len(payload)
-            self._take_fragment(payload)
+            self._decode_fragment(payload)
 
-    def _take_more(self, flags: int, payload: bytes) -> None:
-        if not self._block_of:
-            raise BreachError(
+    def _on_continuation(self, flags: int, payload: bytes) -> None:
+        if not self._block_stream:
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "CONTINUATION without a preceding HEADERS frame"
             )
         self._block_frames += 1
         self._block_size += len(payload)
         limits = self._limits
         if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long")
+            raise H2ConnectionError(
+                ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long"
+            )
         if flags & END_HEADERS:
-            number, self._block_of = self._block_of, 0
-            self._take_block(number, payload, ends=self._block_flags & END_STREAM != 0)
+            stream_id, self._block_stream = self._block_stream, 0
+            self._on_header_block(stream_id, payload, ends=self._block_flags & END_STREAM != 0)
         else:
-            self._take_fragment(payload)
+            self._decode_fragment(payload)
 
-    def _take_fragment(self, payload: bytes) -> None:
+    def _decode_fragment(self, payload: bytes) -> None:
         try:
             self._decoder.feed(payload)
         except HpackError as error:
-            raise BreachError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
 
-    def _take_block(self, number: int, block: bytes, *, ends: bool) -> None:
+    def _on_header_block(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         try:
             fields = self._decoder.decode(block)
         except HpackError as error:
-            raise BreachError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
-        stream = self.streams.get(number)
+            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+        stream = self.streams.get(stream_id)
         if stream is None:
-            if not self._server or number <= self._last:
-                self._take_late_head(number)
+            if not self._server or stream_id <= self._last_peer_id:
+                self._on_late_headers(stream_id)
             else:
-                self._open(number, fields, ends=ends)
+                self._open_stream(stream_id, fields, ends=ends)
             return
-        if stream.whole:
-            self._refuse(stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
+        if stream.remote_closed:
+            self._fail_stream(
+                stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream"
+            )
             return
-        stream.whole = ends
+        stream.remote_closed = ends
         try:
             if fields is None:
                 raise ValueError(f"the headers are larger than {self._limits.head_bytes} bytes")
-            if stream.began:
-                self._take_trailers(stream, fields)
+            if stream.got_headers:
+                self._on_trailers(stream, fields)
             else:
-                self._take_response(stream, fields)
-        except ValueError as wrong:
-            self._refuse(stream, ErrorCode.PROTOCOL_ERROR, str(wrong))
+                self._on_response_headers(stream, fields)
+        except ValueError as problem:
+            self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, str(problem))
             return
-        if ends and stream.ended:
-            self._close(stream, 0)
+        if ends and stream.local_closed:
+            self._close_stream(stream, 0)
 
-    def _take_late_head(self, number: int) -> None:
+    def _on_late_headers(self, stream_id: int) -> None:
         """Handle HEADERS on a stream that is not open. The frame may have crossed a RST_STREAM."""
-        if self._is_idle(number) or (number not in self._gone and len(self._gone) < GONE_MAX):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
-        if not self._gone.get(number, True):
-            raise BreachError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
-        self._mind_odd()
+        if self._is_idle_stream(stream_id) or (
+            stream_id not in self._closed_streams and len(self._closed_streams) < CLOSED_STREAMS_MAX
+        ):
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
+        if not self._closed_streams.get(stream_id, True):
+            raise H2ConnectionError(
+                ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream"
+            )
+        self._count_overhead_frame()
 
-    def _open(self, number: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
+    def _open_stream(self, stream_id: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
         """Open a stream for a client's request, or reset it if it is refused or malformed."""
-        self._last = number
-        if number > self._last_taken or len(self.streams) >= self._limits.streams:
-            self._turn_away(number, ErrorCode.REFUSED_STREAM)
+        self._last_peer_id = stream_id
+        if stream_id > self._last_accepted_id or len(self.streams) >= self._limits.streams:
+            self._reject_new_stream(stream_id, ErrorCode.REFUSED_STREAM)
             return
-        stream = Stream(number, self._first_sends, whole=ends)
-        stream.began = True
+        stream = Stream(stream_id, self._initial_window, remote_closed=ends)
+        stream.got_headers = True
         if fields is not None:
             try:
-                if fields is not self._judged:
-                    self._length = request_length(fields)
+                if fields is not self._validated:
+                    self._length = validate_request_headers(fields)
                     # Only a repeatable block is worth retaining.
-                    self._judged = self._decoder.repeated
+                    self._validated = self._decoder.repeated
                 stream.expected = self._length
-                if ends and stream.lacks():
+                if ends and stream.length_mismatch():
                     raise ValueError("Content-Length is set, but there is no body")
             except ValueError:
-                self._turn_away(number, ErrorCode.PROTOCOL_ERROR)
+                self._reject_new_stream(stream_id, ErrorCode.PROTOCOL_ERROR)
                 return
-        self._odd = min(self._odd, 0)
-        self._invited += stream.room
-        self.streams[number] = stream
-        self._events.append(RequestReceived(number, fields, ends))
+        self._overhead_frames = min(self._overhead_frames, 0)
+        self._stream_windows += stream.recv_window
+        self.streams[stream_id] = stream
+        self._events.append(RequestReceived(stream_id, fields, ends))
 
-    def _turn_away(self, number: int, code: int) -> None:
+    def _reject_new_stream(self, stream_id: int, code: int) -> None:
         """Reset a new stream without reporting it to the owner."""
-        self._mind_odd()
-        self._remember(number, cut=True)
-        self._frame(RESET, 0, number, code.to_bytes(4, "big"))
+        self._count_overhead_frame()
+        self._record_closed(stream_id, aborted=True)
+        self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
-    def _take_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
+    def _on_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
         check_trailers(fields)
-        if not stream.whole:
+        if not stream.remote_closed:
             raise ValueError("the HTTP/2 trailers lack the END_STREAM flag")
-        if stream.lacks():
+        if stream.length_mismatch():
             raise ValueError("the body length does not match Content-Length")
         self._events.append(TrailersReceived(stream.id, fields))
 
-    def _take_response(self, stream: Stream, fields: tuple[Field, ...]) -> None:
-        status, length = response_length(fields)
+    def _on_response_headers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
+        status, length = validate_response_headers(fields)
         if status[:1] == b"1":
-            if stream.whole:
+            if stream.remote_closed:
                 raise ValueError("an interim (1xx) response must not end the HTTP/2 stream")
             self._events.append(InformationalResponseReceived(stream.id, fields))
             return
-        stream.began = True
-        self._odd = min(self._odd, 0)
+        stream.got_headers = True
+        self._overhead_frames = min(self._overhead_frames, 0)
         stream.expected = 0 if stream.is_head else length
-        if stream.whole and stream.lacks():
+        if stream.remote_closed and stream.length_mismatch():
             raise ValueError("Content-Length is set, but there is no body")
-        self._events.append(ResponseReceived(stream.id, fields, stream.whole))
+        self._events.append(ResponseReceived(stream.id, fields, stream.remote_closed))
 
-    def _take_window(self, number: int, more: int) -> None:
-        stream = self.streams.get(number)
-        if not number:
-            if not more:
-                raise BreachError(
+    def _on_window_update(self, stream_id: int, increment: int) -> None:
+        stream = self.streams.get(stream_id)
+        if not stream_id:
+            if not increment:
+                raise H2ConnectionError(
                     ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
                 )
-            self.sends += more
-            if self.sends > WINDOW_MAX:
-                raise BreachError(
+            self.send_window += increment
+            if self.send_window > WINDOW_MAX:
+                raise H2ConnectionError(
                     ErrorCode.FLOW_CONTROL_ERROR,
                     "the HTTP/2 flow-control window exceeds its maximum",
                 )
         elif stream is not None:
-            stream.sends += more
-            if not more:
-                self._refuse(
+            stream.send_window += increment
+            if not increment:
+                self._fail_stream(
                     stream, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
                 )
-            elif stream.sends > WINDOW_MAX:
-                self._refuse(
+            elif stream.send_window > WINDOW_MAX:
+                self._fail_stream(
                     stream,
                     ErrorCode.FLOW_CONTROL_ERROR,
                     "the HTTP/2 flow-control window exceeds its maximum",
                 )
-            elif stream.queued and stream.sends > 0:
-                self._ready[number] = stream
-        elif self._is_idle(number):
-            raise BreachError(
+            elif stream.queued and stream.send_window > 0:
+                self._ready[stream_id] = stream
+        elif self._is_idle_stream(stream_id):
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR,
                 "received a frame for an HTTP/2 stream that was never opened",
             )
-        self._mind_odd()  # Sending DATA earns credit for these: see `_send_frame`.
+        self._count_overhead_frame()  # Sending DATA earns credit for these: see `_send_data_frame`.
 
-    def _take_settings(self, flags: int, number: int, payload: bytes) -> None:
-        if number:
-            raise BreachError(
+    def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if stream_id:
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "an HTTP/2 SETTINGS frame has a nonzero stream ID"
             )
         if len(payload) % 6 or (flags & ACK and payload):
-            raise BreachError(
+            raise H2ConnectionError(
                 ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 SETTINGS frame has an invalid length"
             )
         if flags & ACK:
-            self._mind_odd()
+            self._count_overhead_frame()
             self._events.append(SettingsAcknowledged())
             return
         if len(payload) > 6 * SETTINGS_MAX:
-            raise BreachError(
+            raise H2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM, "too many SETTINGS parameters in an HTTP/2 frame"
             )
-        said = list(struct.iter_unpack("!HI", payload))
-        for key, value in said:
+        pairs = list(struct.iter_unpack("!HI", payload))
+        for key, value in pairs:
             if key == Setting.HEADER_TABLE_SIZE:  # Every value counts, even if overridden later.
                 self._encoder.resize(value)
-        settings: dict[int, int] = dict(said)
+        settings: dict[int, int] = dict(pairs)
         for key, value in settings.items():
-            self._adopt(key, value)
-        self._greeted = True
+            self._apply_setting(key, value)
+        self._got_settings = True
         self._events.append(SettingsReceived(settings))
-        self._acknowledge(SETTINGS, b"")
+        self._send_ack(SETTINGS, b"")
 
-    def _adopt(self, key: int, value: int) -> None:
+    def _apply_setting(self, key: int, value: int) -> None:
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > WINDOW_MAX:
-                raise BreachError(
+                raise H2ConnectionError(
                     ErrorCode.FLOW_CONTROL_ERROR,
                     "the HTTP/2 flow-control window exceeds its maximum",
                 )
-            more, self._first_sends = value - self._first_sends, value
+            increment, self._initial_window = value - self._initial_window, value
             for stream in tuple(self.streams.values()):
-                stream.sends += more
-                if stream.sends > WINDOW_MAX:
-                    raise BreachError(
+                stream.send_window += increment
+                if stream.send_window > WINDOW_MAX:
+                    raise H2ConnectionError(
                         ErrorCode.FLOW_CONTROL_ERROR,
                         "the HTTP/2 flow-control window exceeds its maximum",
                     )
-                if stream.queued and stream.sends > 0:
+                if stream.queued and stream.send_window > 0:
                     self._ready[stream.id] = stream
         elif (key == Setting.ENABLE_PUSH and value > 1) or (
             key == Setting.MAX_FRAME_SIZE and not FRAME_BYTES_MAX <= value < 2**24
         ):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 SETTINGS value")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 SETTINGS value")
 
-    def _acknowledge(self, kind: int, payload: bytes) -> None:
+    def _send_ack(self, kind: int, payload: bytes) -> None:
         self._acks += 1
         if self._acks > ACKNOWLEDGEMENTS_MAX:
-            raise BreachError(
+            raise H2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM,
                 "the HTTP/2 peer is not reading the acknowledgements of its frames",
             )
-        self._frame(kind, ACK, 0, payload)
+        self._write_frame(kind, ACK, 0, payload)
 
-    def _take_rare(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if len(payload) != _SIZES.get(kind, len(payload)):
+    def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if len(payload) != _PAYLOAD_SIZES.get(kind, len(payload)):
             if kind != PRIORITY:
-                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
-            self._turn_away_or_refuse(number, ErrorCode.FRAME_SIZE_ERROR)
-        elif (kind in (PRIORITY, RESET)) is not (number != 0) or kind == PUSH:
-            raise BreachError(
+                raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
+            self._on_invalid_priority(stream_id, ErrorCode.FRAME_SIZE_ERROR)
+        elif (kind in (PRIORITY, RST_STREAM)) is not (stream_id != 0) or kind == PUSH_PROMISE:
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "the HTTP/2 frame type is not allowed on this stream"
             )
         elif kind == PING:
             if not flags & ACK:
                 self._events.append(PingReceived())
-                self._acknowledge(PING, payload)
+                self._send_ack(PING, payload)
         elif kind == GOAWAY:
-            self._take_goodbye(payload)
-        elif kind == RESET:
-            self._take_reset(number, int.from_bytes(payload, "big"))
+            self._on_goaway(payload)
+        elif kind == RST_STREAM:
+            self._on_rst_stream(stream_id, int.from_bytes(payload, "big"))
         else:
-            self._mind_odd()
-            if int.from_bytes(payload[:4], "big") & WINDOW_MAX == number:
-                self._turn_away_or_refuse(number, ErrorCode.PROTOCOL_ERROR)
+            self._count_overhead_frame()
+            if int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id:
+                self._on_invalid_priority(stream_id, ErrorCode.PROTOCOL_ERROR)
 
-    def _turn_away_or_refuse(self, number: int, code: int) -> None:
+    def _on_invalid_priority(self, stream_id: int, code: int) -> None:
         """Handle an invalid PRIORITY frame. On an idle stream it is a connection error."""
-        if (stream := self.streams.get(number)) is not None:
-            self._refuse(stream, code, "invalid HTTP/2 stream priority")
-        elif self._is_idle(number):
-            raise BreachError(code, "invalid HTTP/2 stream priority")
+        if (stream := self.streams.get(stream_id)) is not None:
+            self._fail_stream(stream, code, "invalid HTTP/2 stream priority")
+        elif self._is_idle_stream(stream_id):
+            raise H2ConnectionError(code, "invalid HTTP/2 stream priority")
 
-    def _take_reset(self, number: int, code: int) -> None:
-        stream = self.streams.get(number)
+    def _on_rst_stream(self, stream_id: int, code: int) -> None:
+        stream = self.streams.get(stream_id)
         if stream is not None:
-            stream.whole = True
-            self._close(stream, code or (0 if stream.ended else ErrorCode.CANCEL))
-        elif self._is_idle(number):
-            raise BreachError(
+            stream.remote_closed = True
+            self._close_stream(stream, code or (0 if stream.local_closed else ErrorCode.CANCEL))
+        elif self._is_idle_stream(stream_id):
+            raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR,
                 "received a frame for an HTTP/2 stream that was never opened",
             )
         else:
-            self._mind_odd()
+            self._count_overhead_frame()
 
-    def _take_goodbye(self, payload: bytes) -> None:
+    def _on_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
-            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
-        self._mind_odd()
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
+        self._count_overhead_frame()
         last, code = struct.unpack_from("!II", payload)
-        self._leaves = True
+        self._draining = True
         self._events.append(GoAwayReceived(last & WINDOW_MAX, code))
         if not self._server:
             for stream in tuple(self.streams.values()):
                 if stream.id > last & WINDOW_MAX:
                     # Some servers still respond on such a stream, so ignore its late frames.
-                    self._close(stream, ErrorCode.REFUSED_STREAM, cut=True)
+                    self._close_stream(stream, ErrorCode.REFUSED_STREAM, aborted=True)
         if not self.streams:
-            self._rest()
+            self._on_idle()
 
-    def _refuse(self, stream: Stream, code: int, why: str) -> None:
+    def _fail_stream(self, stream: Stream, code: int, reason: str) -> None:
         """Handle a stream error (RFC 9113 5.4.2) by sending RST_STREAM."""
-        self._mind_odd()
-        self._cut(stream, code, why)
+        self._count_overhead_frame()
+        self._abort_stream(stream, code, reason)
 
-    def _fail(self, code: int, why: str) -> None:
+    def _fail_connection(self, code: int, reason: str) -> None:
         """Handle a connection error (RFC 9113 5.4.1) by sending GOAWAY and closing."""
         if not self._closed:
-            self._say_goodbye(self._last, code, why)
+            self._write_goaway(self._last_peer_id, code, reason)
             self._closed = True
-            self._events.append(ConnectionClosed(code, why))
+            self._events.append(ConnectionClosed(code, reason))
 
 
-def _unpadded(payload: bytes) -> bytes:
+def _strip_padding(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise BreachError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame")
+        raise H2ConnectionError(
+            ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame"
+        )
     return payload[1 : len(payload) - payload[0]]

@@ -80,12 +80,12 @@ class DataReceived(Event):
 class StreamClosed(Event):
     """A stream closed: normally if `error_code` is 0, otherwise prematurely."""
 
-    __slots__ = ("error_code", "stream_id", "why")
+    __slots__ = ("error_code", "reason", "stream_id")
 
-    def __init__(self, stream_id: int, error_code: int, why: str = "") -> None:
+    def __init__(self, stream_id: int, error_code: int, reason: str = "") -> None:
         self.stream_id = stream_id
         self.error_code = error_code
-        self.why = why  # the reason, if this endpoint reset the stream for a stream error
+        self.reason = reason  # the reason, if this endpoint reset the stream for a stream error
 
 
 class SettingsReceived(Event):
@@ -122,11 +122,11 @@ class GoAwayReceived(Event):
 class ConnectionClosed(Event):
     """The connection ended, after a graceful shutdown or a connection error by the peer."""
 
-    __slots__ = ("error_code", "why")
+    __slots__ = ("error_code", "reason")
 
-    def __init__(self, error_code: int, why: str = "") -> None:
+    def __init__(self, error_code: int, reason: str = "") -> None:
         self.error_code = error_code
-        self.why = why
+        self.reason = reason
 
 
 StreamEvent = (

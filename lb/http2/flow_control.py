@@ -10,34 +10,36 @@ from __future__ import annotations
 
 from typing import Final
 
-FIRST_WINDOW: Final = 64 * 1024  # initial size, per stream and per client connection
+INITIAL_WINDOW: Final = 64 * 1024  # initial size, per stream and per client connection
 STREAM_WINDOW_MAX: Final = 8 * 1024 * 1024
-PROMISED_BYTES_MAX: Final = 64 * 1024 * 1024  # per worker, beyond the initial windows
-SHARES: Final = 8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
+WINDOW_BUDGET_BYTES: Final = 64 * 1024 * 1024  # per worker, beyond the initial windows
+GRANT_DIVISOR: Final = (
+    8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
+)
 NEAR_WINDOW: Final = 1024 * 1024  # for nearby peers, and until the round-trip time is known
-RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second
+TARGET_RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second
 
 
-class Promises:
+class WindowBudget:
     """A worker's remaining budget for window growth, in bytes."""
 
-    __slots__ = ("left",)
+    __slots__ = ("remaining",)
 
     def __init__(self) -> None:
-        self.left = PROMISED_BYTES_MAX
+        self.remaining = WINDOW_BUDGET_BYTES
 
-    def take(self, octets: int) -> int:
-        """Reserve up to `octets` bytes and return the amount granted, which may be 0."""
-        octets = min(octets, self.left // SHARES)
-        if octets < FIRST_WINDOW:
+    def reserve(self, size: int) -> int:
+        """Reserve up to `size` bytes and return the amount granted, which may be 0."""
+        size = min(size, self.remaining // GRANT_DIVISOR)
+        if size < INITIAL_WINDOW:
             return 0
-        self.left -= octets
-        return octets
+        self.remaining -= size
+        return size
 
 
-OF_THIS_WORKER: Final = Promises()  # Each worker is a separate process.
+WORKER_BUDGET: Final = WindowBudget()  # Each worker is a separate process.
 
 
-def window_for(seconds: float) -> int:
-    """Return the window size, in bytes, for a round-trip time of `seconds`."""
-    return max(NEAR_WINDOW, min(int(seconds * RATE), STREAM_WINDOW_MAX))
+def window_for_rtt(rtt_s: float) -> int:
+    """Return the window size, in bytes, for a round-trip time of `rtt_s`."""
+    return max(NEAR_WINDOW, min(int(rtt_s * TARGET_RATE), STREAM_WINDOW_MAX))

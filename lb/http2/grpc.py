@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
-from lb.http.local_reply import Reply, body_of
-from lb.http.message import RequestHead, field_values
+from lb.http.local_reply import Reply, reply_body
+from lb.http.message import RequestHead, header_values
 from lb.http2.translate import Fields
 
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
@@ -35,7 +35,7 @@ _STATUSES: Final = {
 }
 
 
-def converses(block: bytes) -> bool:
+def may_be_streaming_rpc(block: bytes) -> bool:
     """
     Whether a request's headers indicate a streaming protocol (gRPC or Connect).
 
@@ -45,18 +45,18 @@ def converses(block: bytes) -> bool:
     return b"application/grpc" in block or b"application/connect+" in block
 
 
-def is_call(head: RequestHead | None) -> bool:
+def is_grpc(head: RequestHead | None) -> bool:
     """Whether a request has a gRPC Content-Type."""
     return head is not None and any(
         value.lower().startswith(b"application/grpc")
-        for value in field_values(head.fields.block, b"content-type")
+        for value in header_values(head.fields.block, b"content-type")
     )
 
 
-def status_fields(reply: Reply) -> Fields:
+def grpc_status_fields(reply: Reply) -> Fields:
     """Return the `grpc-status` and `grpc-message` fields for a proxy-generated response."""
     message = quote(
-        body_of(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
+        reply_body(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
     )
     return [
         (b"grpc-status", b"%d" % _STATUSES.get(reply.status, UNKNOWN)),

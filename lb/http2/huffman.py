@@ -5,8 +5,10 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import Final
 
-TEXTS_MAX: Final = 2048  # Limits of the cache of decoded strings: entries, and bytes per key.
-TEXT_BYTES_MAX: Final = 256
+CACHE_ENTRIES_MAX: Final = (
+    2048  # Limits of the cache of decoded strings: entries, and bytes per key.
+)
+CACHE_KEY_BYTES_MAX: Final = 256
 
 # Symbols by code length in bits. The code is canonical: each is the previous one plus one.
 _BY_LENGTH: Final = {
@@ -34,12 +36,12 @@ _BY_LENGTH: Final = {
 }
 
 
-def _tree() -> list[tuple[int, int]]:
+def _build_tree() -> list[tuple[int, int]]:
     """Return the code tree. Each node has a child per bit: a node index, or -1 - symbol."""
     nodes = [[0, 0]]  # A child of 0 means that no code continues this way.
     code = length = 0
-    for bits, octets in _BY_LENGTH.items():
-        for octet in octets:
+    for bits, data in _BY_LENGTH.items():
+        for octet in data:
             code <<= bits - length
             length, node = bits, 0
             for at in range(bits - 1, 0, -1):
@@ -53,50 +55,52 @@ def _tree() -> list[tuple[int, int]]:
     return [(zero, one) for zero, one in nodes]
 
 
-_TREE: Final = _tree()
+_TREE: Final = _build_tree()
 
 
-class _Place(dict[int, tuple["_Place", bytes]]):
+class _DecoderState(dict[int, tuple["_DecoderState", bytes]]):
     """A decoder state. Maps an input byte to the next state and the decoded bytes."""
 
     def __init__(self, node: int) -> None:
         self.node = node
 
-    def __missing__(self, octet: int) -> tuple[_Place, bytes]:
+    def __missing__(self, octet: int) -> tuple[_DecoderState, bytes]:
         """Compute a transition on first use. All states together have about 65,536 at most."""
         node, text = self.node, b""
         for at in range(7, -1, -1):
-            node = _TREE[node][octet >> at & 1] if node >= 0 else _NOWHERE
-            if node < 0 and node != _NOWHERE:
+            node = _TREE[node][octet >> at & 1] if node >= 0 else _INVALID
+            if node < 0 and node != _INVALID:
                 text += bytes([-1 - node])
                 node = 0
             elif not node:
-                node = _NOWHERE
-        step = self[octet] = _places[node], text
+                node = _INVALID
+        step = self[octet] = _states[node], text
         return step
 
 
-_NOWHERE: Final = -1000
-_places: Final = {node: _Place(node) for node in (*range(len(_TREE)), _NOWHERE)}
+_INVALID: Final = -1000
+_states: Final = {node: _DecoderState(node) for node in (*range(len(_TREE)), _INVALID)}
 # Valid final states: a string is padded with up to seven 1 bits.
-_ENDS: Final = frozenset([0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)])
-_texts: dict[bytes, bytes] = {}  # Clients of one kind send mostly the same strings.
+_FINAL_STATES: Final = frozenset(
+    [0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)]
+)
+_cache: dict[bytes, bytes] = {}  # Clients of one kind send mostly the same strings.
 
 
-def decode(octets: bytes) -> bytes | None:
+def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
-    text = _texts.get(octets)
+    text = _cache.get(data)
     if text is not None:
         return text
-    place, found = _places[0], bytearray()  # Joining a list would take 90 bytes per input byte.
-    for octet in octets:
-        place, piece = place[octet]
+    state, found = _states[0], bytearray()  # Joining a list would take 90 bytes per input byte.
+    for octet in data:
+        state, piece = state[octet]
         found += piece
-    if place.node not in _ENDS:
+    if state.node not in _FINAL_STATES:
         return None
     text = bytes(found)
-    if len(octets) < TEXT_BYTES_MAX:
-        if len(_texts) >= TEXTS_MAX:
-            _texts.clear()
-        _texts[octets] = text
+    if len(data) < CACHE_KEY_BYTES_MAX:
+        if len(_cache) >= CACHE_ENTRIES_MAX:
+            _cache.clear()
+        _cache[data] = text
     return text

@@ -15,10 +15,10 @@ from lb.http2.settings import BACKEND_STREAMS_MAX
 
 RESETS_MAX = 100  # Not Final: tests patch it.
 RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.
-FORGOTTEN_S: Final = 30.0  # The count expires this long after the last reset.
+RESET_EXPIRY_S: Final = 30.0  # The count expires this long after the last reset.
 
 
-class Resets:
+class ResetCounter:
     """Counts RST_STREAM frames in both directions, as servers also count those a peer provokes."""
 
     __slots__ = ("_last_at", "count")
@@ -33,7 +33,7 @@ class Resets:
         self.count += 1
         self._last_at = now
 
-    def left(self, limit: int, streams_max: int, now: float) -> int:
+    def remaining(self, limit: int, streams_max: int, now: float) -> int:
         """Return how many more resets are safe if the backend allows `streams_max` streams."""
         self._expire(now)
         if streams_max < BACKEND_STREAMS_MAX:
@@ -46,5 +46,5 @@ class Resets:
         return max(RESETS_MIN, self.count // 4) if self.count >= RESETS_MIN else 0
 
     def _expire(self, now: float) -> None:
-        if now > self._last_at + FORGOTTEN_S:
+        if now > self._last_at + RESET_EXPIRY_S:
             self.count = 0

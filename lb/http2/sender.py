@@ -8,26 +8,37 @@ from typing import Final
 
 from lb.http2.codes import ErrorCode
 from lb.http2.events import ConnectionClosed, Event, StreamClosed
-from lb.http2.flow_control import FIRST_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, Promises
+from lb.http2.flow_control import INITIAL_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, WindowBudget
 from lb.http2.hpack import Encoder, Field
 from lb.http2.stream import Stream
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES_MAX: Final = 16 * 1024  # in both directions; the minimum SETTINGS_MAX_FRAME_SIZE
 WINDOW_MAX: Final = 2**31 - 1
-OPEN_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
-FIRST_SENDS: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
-GONE_MAX: Final = 1024  # closed streams that are remembered
+BACKEND_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
+DEFAULT_WINDOW_SIZE: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
+CLOSED_STREAMS_MAX: Final = 1024  # closed streams that are remembered
 AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
 OBJECT_BYTES: Final = 64  # of memory that each piece in a queue takes in addition to its content
 READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
 
-DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, MORE = range(10)
+(
+    DATA,
+    HEADERS,
+    PRIORITY,
+    RST_STREAM,
+    SETTINGS,
+    PUSH_PROMISE,
+    PING,
+    GOAWAY,
+    WINDOW_UPDATE,
+    CONTINUATION,
+) = range(10)
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
-FRAME: Final = struct.Struct("!BHBBI")
+FRAME_HEADER: Final = struct.Struct("!BHBBI")
 
 
-class EngineError(Exception):
+class H2ClosedError(Exception):
     """The stream or connection no longer accepts frames. An event gives the reason."""
 
 
@@ -41,82 +52,91 @@ class Sender:
 
     __slots__ = (
         "_acks",
+        "_budget",
         "_charged",
         "_closed",
+        "_closed_streams",
+        "_draining",
         "_encoder",
         "_events",
-        "_first_sends",
-        "_gone",
-        "_invited",
-        "_last", "_last_taken",
-        "_leaves",
-        "_next",
-        "_odd",
+        "_initial_window",
+        "_last_accepted_id",
+        "_last_peer_id",
+        "_next_id",
         "_out",
         "_out_size",
-        "_promises",
-        "_queues_held",
+        "_overhead_frames",
+        "_queue_memory",
         "_ready",
         "_server",
+        "_stream_windows",
+        "bdp",
+        "exempt_bytes",
         "queued",
-        "reach",
-        "room",
-        "sends",
+        "recv_window",
+        "send_window",
         "sent",
-        "size",
-        "spare",
         "streams",
+        "target_window",
         "unread",
     )  # fmt: skip
 
-    def __init__(self, settings: Mapping[int, int], promises: Promises, *, server: bool) -> None:
+    def __init__(self, settings: Mapping[int, int], budget: WindowBudget, *, server: bool) -> None:
         self.streams: dict[int, Stream] = {}
         self._server = server
         self._encoder = Encoder()
         self._events: list[Event] = []
-        self._gone: dict[int, bool] = {}  # recently closed streams: True if we aborted them
-        self._last = 0  # the highest stream ID that the peer has opened
-        self._next = 1  # the next stream ID that we open
-        self._last_taken = WINDOW_MAX  # Streams with higher IDs are refused.
-        self._leaves = False  # GOAWAY was sent or received: close after the last stream.
+        self._closed_streams: dict[
+            int, bool
+        ] = {}  # recently closed streams: True if we aborted them
+        self._last_peer_id = 0  # the highest stream ID that the peer has opened
+        self._next_id = 1  # the next stream ID that we open
+        self._last_accepted_id = WINDOW_MAX  # Streams with higher IDs are refused.
+        self._draining = False  # GOAWAY was sent or received: close after the last stream.
         self._closed = False
         self._acks = 0  # unwritten acknowledgements
-        self._odd = 0  # frames that made no progress; see `Connection._mind_odd`
+        self._overhead_frames = (
+            0  # frames that made no progress; see `Connection._count_overhead_frame`
+        )
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
         self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
-        self._first_sends = FIRST_SENDS
-        self.sends = FIRST_SENDS  # the connection's send window, in bytes
+        self._initial_window = DEFAULT_WINDOW_SIZE
+        self.send_window = DEFAULT_WINDOW_SIZE  # the connection's send window, in bytes
         self.queued = 0  # body bytes queued on all streams
-        self._queues_held = 0  # the sum of `Stream.held`
+        self._queue_memory = 0  # the sum of `Stream.memory`
         self.sent = 0  # bytes of all bodies that have been put into frames
         # Receive windows: see `lb.http2.flow_control`.
-        self._promises = promises
+        self._budget = budget
         self._charged = 0
-        self.reach = STREAM_WINDOW_MAX  # the estimated bandwidth-delay product, in bytes
-        self.room = FIRST_SENDS
-        self.size = FIRST_WINDOW if server else OPEN_WINDOW  # the target receive window
-        self.spare = 0  # buffered bytes that do not count against the window
-        self._invited = 0  # the sum of all streams' receive windows
+        self.bdp = STREAM_WINDOW_MAX  # the estimated bandwidth-delay product, in bytes
+        self.recv_window = DEFAULT_WINDOW_SIZE
+        self.target_window = (
+            INITIAL_WINDOW if server else BACKEND_WINDOW
+        )  # the target receive window
+        self.exempt_bytes = 0  # buffered bytes that do not count against the window
+        self._stream_windows = 0  # the sum of all streams' receive windows
         self.unread = 0
-        said = b"".join(struct.pack("!HI", key, value) for key, value in settings.items())
-        self._frame(SETTINGS, 0, 0, said)
-        self.open_up()
+        payload = b"".join(struct.pack("!HI", key, value) for key, value in settings.items())
+        self._write_frame(SETTINGS, 0, 0, payload)
+        self.update_connection_window()
 
     def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
         """Return the bytes to write. Queued bodies are framed only up to about `amount` bytes."""
         out, ready = self._out, self._ready
-        while ready and self._out_size < amount and self.sends > 0:
-            number, stream = next(iter(ready.items()))
-            del ready[number]  # Round robin: one frame per stream.
-            self._send_piece(stream)
+        while ready and self._out_size < amount and self.send_window > 0:
+            stream_id, stream = next(iter(ready.items()))
+            del ready[stream_id]  # Round robin: one frame per stream.
+            self._send_queued_data(stream)
         self._out = []
         self._out_size = self._acks = 0
         return b"".join(out)
 
-    def _frame(self, kind: int, flags: int, number: int, payload: bytes | memoryview) -> None:
+    def _write_frame(
+        self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview
+    ) -> None:
         size = len(payload)
-        self._out.append(FRAME.pack(size >> 16, size & 0xFFFF, kind, flags, number))
+        self._out.append(FRAME_HEADER.pack(size >> 16, size & 0xFFFF, frame_type, flags, stream_id))
         if size:
             self._out.append(payload)
         self._out_size += size + 9
@@ -127,132 +147,136 @@ class Sender:
         """
         Open a stream and return its ID. `:method` must be the first field.
 
-        Raises EngineError if the connection is closed or shutting down.
+        Raises H2ClosedError if the connection is closed or shutting down.
         """
-        if self._leaves or self._closed:
-            raise EngineError("cannot open a stream: the HTTP/2 connection is closing")
-        number = self._next
-        self._next += 2
-        stream = Stream(number, self._first_sends, whole=False)
+        if self._draining or self._closed:
+            raise H2ClosedError("cannot open a stream: the HTTP/2 connection is closing")
+        stream_id = self._next_id
+        self._next_id += 2
+        stream = Stream(stream_id, self._initial_window, remote_closed=False)
         stream.is_head = fields[0][1] == b"HEAD"
-        self._invited += stream.room
-        self.streams[number] = stream
-        self._send_head(stream, fields, ends=end_stream)
-        return number
+        self._stream_windows += stream.recv_window
+        self.streams[stream_id] = stream
+        self._send_headers(stream, fields, ends=end_stream)
+        return stream_id
 
     def send_response(
-        self, number: int, fields: Iterable[Field], *, end_stream: bool = False
+        self, stream_id: int, fields: Iterable[Field], *, end_stream: bool = False
     ) -> None:
         """Send the headers of a final response."""
-        self._send_head(self._writable(number), fields, ends=end_stream)
+        self._send_headers(self._writable_stream(stream_id), fields, ends=end_stream)
 
-    def send_informational_response(self, number: int, fields: Iterable[Field]) -> None:
+    def send_informational_response(self, stream_id: int, fields: Iterable[Field]) -> None:
         """Send an interim (1xx) response."""
-        self._send_head(self._writable(number), fields, ends=False)
+        self._send_headers(self._writable_stream(stream_id), fields, ends=False)
 
-    def send_data(self, number: int, data: bytes | memoryview, *, end_stream: bool = False) -> None:
+    def send_data(
+        self, stream_id: int, data: bytes | memoryview, *, end_stream: bool = False
+    ) -> None:
         """Send body bytes, queueing them if flow control requires it."""
-        stream = self._writable(number)
+        stream = self._writable_stream(stream_id)
         size = len(data)
-        stream.ends = end_stream
-        room = min(stream.sends, self.sends, FRAME_BYTES_MAX)
-        if 0 < size <= room and not stream.queued and self._out_size < AHEAD_MAX:
-            self._send_frame(stream, data, size)
+        stream.end_queued = end_stream
+        window = min(stream.send_window, self.send_window, FRAME_BYTES_MAX)
+        if 0 < size <= window and not stream.queued and self._out_size < AHEAD_MAX:
+            self._send_data_frame(stream, data, size)
         elif size:
             stream.queue.append(bytes(data))  # Copy, so a view does not pin its whole buffer.
             stream.queued += size
             self.queued += size
-            self._hold(stream, size + OBJECT_BYTES)
-            if stream.sends > 0:
-                self._ready[number] = stream
+            self._account_memory(stream, size + OBJECT_BYTES)
+            if stream.send_window > 0:
+                self._ready[stream_id] = stream
         elif end_stream and not stream.queued:
-            self._send_frame(stream, b"", 0)
+            self._send_data_frame(stream, b"", 0)
 
-    def send_trailers(self, number: int, fields: Iterable[Field]) -> None:
+    def send_trailers(self, stream_id: int, fields: Iterable[Field]) -> None:
         """End a message with trailers, after any queued body bytes."""
-        stream = self._writable(number)
-        stream.ends = True
+        stream = self._writable_stream(stream_id)
+        stream.end_queued = True
         if stream.queued:
             stream.trailers = list(fields)
-            self._hold(stream, size_in_memory(stream.trailers))
+            self._account_memory(stream, size_in_memory(stream.trailers))
         else:
-            self._send_head(stream, fields, ends=True)
+            self._send_headers(stream, fields, ends=True)
 
-    def end_stream(self, number: int) -> None:
+    def end_stream(self, stream_id: int) -> None:
         """Send END_STREAM after any queued body bytes."""
-        self.send_data(number, b"", end_stream=True)
+        self.send_data(stream_id, b"", end_stream=True)
 
-    def reset_stream(self, number: int, code: int) -> None:
+    def reset_stream(self, stream_id: int, code: int) -> None:
         """Send RST_STREAM, unless the stream is already closed."""
-        if (stream := self.streams.get(number)) is not None:
-            self._cut(stream, code)
+        if (stream := self.streams.get(stream_id)) is not None:
+            self._abort_stream(stream, code)
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """The bytes not yet written, in queued bodies and in frames."""
         return self.queued + self._out_size
 
     @property
-    def backlog(self) -> int:
+    def backlog_bytes(self) -> int:
         """The bytes of memory taken by frames that wait for `data_to_send`."""
         return self._out_size + OBJECT_BYTES * len(self._out)
 
     @property
-    def flows(self) -> bool:
+    def can_send_now(self) -> bool:
         """Whether the peer's windows would let a new body be sent immediately."""
-        return self.sends > 0 and not self._ready and self._first_sends >= FRAME_BYTES_MAX
+        return self.send_window > 0 and not self._ready and self._initial_window >= FRAME_BYTES_MAX
 
-    def is_open(self, number: int, size: int) -> bool:
+    def can_send(self, stream_id: int, size: int) -> bool:
         """Whether `size` more bytes of a stream's body would be sent without waiting."""
-        stream = self.streams.get(number)
+        stream = self.streams.get(stream_id)
         if stream is None or stream.queued or self._ready:
             return False
-        return min(stream.sends, self.sends) >= size
+        return min(stream.send_window, self.send_window) >= size
 
-    def compact(self) -> None:
+    def compact_queues(self) -> None:
         """Free the sent part of large queued pieces, at the price of copying the rest."""
         for stream in self.streams.values():
             sent = stream.offset
             if sent >= FRAME_BYTES_MAX and stream.queue and sent * 4 >= len(stream.queue[0]):
                 stream.queue[0] = stream.queue[0][sent:]
                 stream.offset = 0
-                self._hold(stream, -sent)
+                self._account_memory(stream, -sent)
 
-    def _hold(self, stream: Stream, size: int) -> None:
-        stream.held += size
-        self._queues_held += size
+    def _account_memory(self, stream: Stream, size: int) -> None:
+        stream.memory += size
+        self._queue_memory += size
 
-    def queued_body_size(self, number: int | None = None) -> int:
-        """Return the queued body bytes of stream `number`, or of all streams if it is None."""
-        if number is None:
+    def queued_body_size(self, stream_id: int | None = None) -> int:
+        """Return the queued body bytes of stream `stream_id`, or of all streams if it is None."""
+        if stream_id is None:
             return self.queued
-        stream = self.streams.get(number)
+        stream = self.streams.get(stream_id)
         return 0 if stream is None else stream.queued
 
-    def _writable(self, number: int) -> Stream:
-        stream = self.streams.get(number)
-        if stream is None or stream.ends or self._closed:
-            raise EngineError("the HTTP/2 stream has ended")
+    def _writable_stream(self, stream_id: int) -> Stream:
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.end_queued or self._closed:
+            raise H2ClosedError("the HTTP/2 stream has ended")
         return stream
 
-    def _send_head(self, stream: Stream, fields: Iterable[Field], *, ends: bool) -> None:
+    def _send_headers(self, stream: Stream, fields: Iterable[Field], *, ends: bool) -> None:
         block = self._encoder.encode(fields)
         flags = END_STREAM if ends else 0
         if len(block) <= FRAME_BYTES_MAX:
-            self._frame(HEADERS, flags | END_HEADERS, stream.id, block)
+            self._write_frame(HEADERS, flags | END_HEADERS, stream.id, block)
         else:
-            kind = HEADERS
+            frame_type = HEADERS
             for at in range(0, len(block), FRAME_BYTES_MAX):
                 last = END_HEADERS if at + FRAME_BYTES_MAX >= len(block) else 0
-                self._frame(kind, flags | last, stream.id, block[at : at + FRAME_BYTES_MAX])
-                kind, flags = MORE, 0
+                self._write_frame(
+                    frame_type, flags | last, stream.id, block[at : at + FRAME_BYTES_MAX]
+                )
+                frame_type, flags = CONTINUATION, 0
         if ends:
-            stream.ends = True
-            self._ended(stream)
+            stream.end_queued = True
+            self._close_local(stream)
 
-    def _send_piece(self, stream: Stream) -> None:
+    def _send_queued_data(self, stream: Stream) -> None:
         """Send one DATA frame, as large as the stream and connection windows allow."""
-        size = min(stream.queued, stream.sends, self.sends, FRAME_BYTES_MAX)
+        size = min(stream.queued, stream.send_window, self.send_window, FRAME_BYTES_MAX)
         if size <= 0:
             return  # A window update makes the stream ready again.
         queue = stream.queue
@@ -269,185 +293,201 @@ class Sender:
             if end == len(first):
                 queue.popleft()
                 stream.offset = 0
-                self._hold(stream, -end - OBJECT_BYTES)
+                self._account_memory(stream, -end - OBJECT_BYTES)
         piece = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         stream.queued -= size
         self.queued -= size
-        self._send_frame(stream, piece, size)
-        if stream.queued and stream.sends > 0:
+        self._send_data_frame(stream, piece, size)
+        if stream.queued and stream.send_window > 0:
             self._ready[stream.id] = stream
 
-    def _send_frame(self, stream: Stream, piece: bytes | memoryview, size: int) -> None:
-        stream.sends -= size
-        self.sends -= size
+    def _send_data_frame(self, stream: Stream, piece: bytes | memoryview, size: int) -> None:
+        stream.send_window -= size
+        self.send_window -= size
         stream.sent += size
         self.sent += size
         # Allow for the WINDOW_UPDATE frames that this data causes. Go servers send one per 512
         # bytes.
-        self._odd -= 4 + 2 * size // READ_MIN
-        ends = stream.ends and not stream.queued
-        self._frame(DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece)
+        self._overhead_frames -= 4 + 2 * size // READ_MIN
+        ends = stream.end_queued and not stream.queued
+        self._write_frame(
+            DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece
+        )
         if ends and stream.trailers is not None:
-            self._send_head(stream, stream.trailers, ends=True)
+            self._send_headers(stream, stream.trailers, ends=True)
         elif ends:
-            self._ended(stream)
+            self._close_local(stream)
 
-    def _ended(self, stream: Stream) -> None:
-        stream.ended = True
-        if stream.whole:
-            self._close(stream, 0)
+    def _close_local(self, stream: Stream) -> None:
+        stream.local_closed = True
+        if stream.remote_closed:
+            self._close_stream(stream, 0)
 
     # Closing streams and the connection.
 
-    def _cut(self, stream: Stream, code: int, why: str = "") -> None:
-        self._frame(RESET, 0, stream.id, code.to_bytes(4, "big"))
-        self._close(stream, code, why, cut=True)
+    def _abort_stream(self, stream: Stream, code: int, reason: str = "") -> None:
+        self._write_frame(RST_STREAM, 0, stream.id, code.to_bytes(4, "big"))
+        self._close_stream(stream, code, reason, aborted=True)
 
-    def _close(self, stream: Stream, code: int, why: str = "", *, cut: bool = False) -> None:
-        number = stream.id
-        del self.streams[number]
-        self._ready.pop(number, None)
+    def _close_stream(
+        self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False
+    ) -> None:
+        stream_id = stream.id
+        del self.streams[stream_id]
+        self._ready.pop(stream_id, None)
         self.queued -= stream.queued
-        self._queues_held -= stream.held
+        self._queue_memory -= stream.memory
         self.unread -= stream.unread
-        self._invited -= stream.room
-        if stream.extra:
-            self._promises.left += stream.extra
-            self._charged -= stream.extra
-        self._remember(number, cut=cut)
-        self._events.append(StreamClosed(number, code, why))
+        self._stream_windows -= stream.recv_window
+        if stream.charged:
+            self._budget.remaining += stream.charged
+            self._charged -= stream.charged
+        self._record_closed(stream_id, aborted=aborted)
+        self._events.append(StreamClosed(stream_id, code, reason))
         if not self.streams:
-            self._rest()
+            self._on_idle()
         if stream.unread:
-            self.open_up()
+            self.update_connection_window()
 
-    def _remember(self, number: int, *, cut: bool) -> None:
-        gone = self._gone
-        gone[number] = cut
-        if len(gone) > GONE_MAX:
-            del gone[next(iter(gone))]
+    def _record_closed(self, stream_id: int, *, aborted: bool) -> None:
+        closed = self._closed_streams
+        closed[stream_id] = aborted
+        if len(closed) > CLOSED_STREAMS_MAX:
+            del closed[next(iter(closed))]
 
-    def _rest(self) -> None:
+    def _on_idle(self) -> None:
         """After the last stream closes, shrink a client's window and finish a pending shutdown."""
         if self._server and self._charged:
-            self.size = FIRST_WINDOW
-            self._settle()
-        if self._leaves and not self._closed:
+            self.target_window = INITIAL_WINDOW
+            self._refund_unused_window()
+        if self._draining and not self._closed:
             self._closed = True
             self._events.append(ConnectionClosed(ErrorCode.NO_ERROR))
 
     def send_shutdown_notice(self) -> None:
         """Send the first GOAWAY of a graceful shutdown, which refuses no stream (RFC 9113 6.8)."""
-        self._say_goodbye(WINDOW_MAX, ErrorCode.NO_ERROR)
+        self._write_goaway(WINDOW_MAX, ErrorCode.NO_ERROR)
 
     def send_goaway(self, code: int = ErrorCode.NO_ERROR) -> None:
         """Refuse further streams, and let the open ones finish."""
-        self._last_taken = min(self._last, self._last_taken)
-        self._say_goodbye(self._last_taken, code)
-        self._leaves = True
+        self._last_accepted_id = min(self._last_peer_id, self._last_accepted_id)
+        self._write_goaway(self._last_accepted_id, code)
+        self._draining = True
         if not self.streams:
-            self._rest()
+            self._on_idle()
 
-    def terminate_connection(self, code: int = ErrorCode.NO_ERROR, untouched: int = 0) -> None:
+    def terminate_connection(
+        self, code: int = ErrorCode.NO_ERROR, first_unprocessed: int = 0
+    ) -> None:
         """
         Send GOAWAY and close immediately.
 
-        If `untouched` is nonzero, that stream and all later ones are reported as unprocessed, so
-        the client can safely retry them.
+        If `first_unprocessed` is nonzero, that stream and all later ones are reported as
+        unprocessed, so the client can safely retry them.
         """
         if not self._closed:
-            self._say_goodbye(max(untouched - 2, 0) if untouched else self._last, code)
+            self._write_goaway(
+                max(first_unprocessed - 2, 0) if first_unprocessed else self._last_peer_id, code
+            )
             self._closed = True
 
     def ping(self) -> None:
         """Send a PING to check that the peer is alive."""
-        self._frame(PING, 0, 0, bytes(8))
+        self._write_frame(PING, 0, 0, bytes(8))
 
-    def _say_goodbye(self, last: int, code: int, why: str = "") -> None:
+    def _write_goaway(self, last: int, code: int, reason: str = "") -> None:
         if self._closed:
-            raise EngineError("the HTTP/2 connection has ended")
-        last = min(last, self._last_taken)  # The last stream ID must not increase (RFC 9113 6.8).
-        self._frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + why.encode())
+            raise H2ClosedError("the HTTP/2 connection has ended")
+        last = min(
+            last, self._last_accepted_id
+        )  # The last stream ID must not increase (RFC 9113 6.8).
+        self._write_frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + reason.encode())
 
     # Receive windows.
 
-    def acknowledge_received_data(self, octets: int, number: int, *, flows: bool = True) -> None:
+    def acknowledge_received_data(
+        self, size: int, stream_id: int, *, may_grow: bool = True
+    ) -> None:
         """
-        Return `octets` consumed bytes to the receive windows of stream `number` and the connection.
+        Return `size` consumed bytes to the receive windows of stream `stream_id` and the
+        connection.
 
-        `flows` means that the bytes were consumed as they arrived, so the windows may grow.
+        `may_grow` means that the bytes were consumed as they arrived, so the windows may grow.
         """
-        stream = self.streams.get(number)
+        stream = self.streams.get(stream_id)
         if stream is None:
             return
-        stream.unread -= octets
-        self.unread -= octets
-        if flows and stream.room * 2 < stream.size and not stream.whole:
-            self._widen(stream)
-        self._invite(stream, at_least=stream.size // 4)
-        if flows and self.room * 2 < self.size:
-            self._widen_all()
-        self.open_up()
+        stream.unread -= size
+        self.unread -= size
+        if may_grow and stream.recv_window * 2 < stream.target_window and not stream.remote_closed:
+            self._grow_stream_window(stream)
+        self._update_stream_window(stream, at_least=stream.target_window // 4)
+        if may_grow and self.recv_window * 2 < self.target_window:
+            self._grow_connection_window()
+        self.update_connection_window()
 
-    def widen(self, number: int) -> None:
+    def grow_windows(self, stream_id: int) -> None:
         """Grow a stream's receive window before its data is consumed, if the latency is high."""
-        if self.reach > NEAR_WINDOW and (stream := self.streams.get(number)) is not None:
-            self._widen(stream)
-            self._invite(stream, at_least=1)
-            self._widen_all()
-            self.open_up()
+        if self.bdp > NEAR_WINDOW and (stream := self.streams.get(stream_id)) is not None:
+            self._grow_stream_window(stream)
+            self._update_stream_window(stream, at_least=1)
+            self._grow_connection_window()
+            self.update_connection_window()
 
-    def _widen(self, stream: Stream) -> None:
+    def _grow_stream_window(self, stream: Stream) -> None:
         """Grow a stream window to the bandwidth-delay product, unless the body already fits."""
-        more = self.reach - stream.size
-        if more > 0 and not 0 <= stream.expected <= stream.came + stream.room:
+        increment = self.bdp - stream.target_window
+        if increment > 0 and not 0 <= stream.expected <= stream.received + stream.recv_window:
             if not self._server:  # For clients, the connection window is charged instead.
-                more = self._promises.take(more)
-                stream.extra += more
-                self._charged += more
-            stream.size += more
+                increment = self._budget.reserve(increment)
+                stream.charged += increment
+                self._charged += increment
+            stream.target_window += increment
 
-    def _widen_all(self) -> None:
+    def _grow_connection_window(self) -> None:
         """Grow a client's connection window to the bandwidth-delay product."""
-        more = min(self.reach, self._invited) - self.size
-        if self._server and more > 0:
-            more = self._promises.take(more)
-            self.size += more
-            self._charged += more
+        increment = min(self.bdp, self._stream_windows) - self.target_window
+        if self._server and increment > 0:
+            increment = self._budget.reserve(increment)
+            self.target_window += increment
+            self._charged += increment
 
-    def _invite(self, stream: Stream, at_least: int) -> None:
+    def _update_stream_window(self, stream: Stream, at_least: int) -> None:
         """
         Send a stream WINDOW_UPDATE if it adds `at_least` bytes or covers the rest of the body.
         """
-        more = stream.size - stream.unread - stream.room
-        if stream.expected >= 0 and (rest := stream.expected - stream.came - stream.room) <= more:
-            more, at_least = rest, 1  # This is the last update that the body needs.
-        if more >= at_least and not stream.whole:
-            stream.room += more
-            self._invited += more
-            self._frame(WINDOW, 0, stream.id, more.to_bytes(4, "big"))
+        increment = stream.target_window - stream.unread - stream.recv_window
+        if (
+            stream.expected >= 0
+            and (rest := stream.expected - stream.received - stream.recv_window) <= increment
+        ):
+            increment, at_least = rest, 1  # This is the last update that the body needs.
+        if increment >= at_least and not stream.remote_closed:
+            stream.recv_window += increment
+            self._stream_windows += increment
+            self._write_frame(WINDOW_UPDATE, 0, stream.id, increment.to_bytes(4, "big"))
 
-    def open_up(self) -> None:
+    def update_connection_window(self) -> None:
         """Send a connection WINDOW_UPDATE if the window is far enough below its target."""
-        more = self.size + self.spare - self.unread - self.room
-        at_least = self.size // 4
+        increment = self.target_window + self.exempt_bytes - self.unread - self.recv_window
+        at_least = self.target_window // 4
         if self._charged and self._server:
-            rest = self._invited + FIRST_WINDOW - self.room
-            if rest <= more:
-                more, at_least = rest, 1  # Credit beyond the stream windows would go unused.
-        if more >= at_least or self.room <= 0 < more:
-            self.room += more
-            self._frame(WINDOW, 0, 0, more.to_bytes(4, "big"))
+            rest = self._stream_windows + INITIAL_WINDOW - self.recv_window
+            if rest <= increment:
+                increment, at_least = rest, 1  # Credit beyond the stream windows would go unused.
+        if increment >= at_least or self.recv_window <= 0 < increment:
+            self.recv_window += increment
+            self._write_frame(WINDOW_UPDATE, 0, 0, increment.to_bytes(4, "big"))
 
-    def _settle(self) -> None:
+    def _refund_unused_window(self) -> None:
         """Return to the worker's budget the window growth that the client can no longer use."""
-        charged = max(0, max(self.size, self.room) - FIRST_WINDOW)
+        charged = max(0, max(self.target_window, self.recv_window) - INITIAL_WINDOW)
         if charged < self._charged:
-            self._promises.left += self._charged - charged
+            self._budget.remaining += self._charged - charged
             self._charged = charged
 
-    def release(self) -> None:
+    def release_budget(self) -> None:
         """Close, and return all window growth to the worker's budget."""
         self._closed = True
-        self._promises.left += self._charged
+        self._budget.remaining += self._charged
         self._charged = 0

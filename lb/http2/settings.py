@@ -7,7 +7,7 @@ from typing import Final
 
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.connection import Connection, Limits
-from lb.http2.flow_control import FIRST_WINDOW, OF_THIS_WORKER
+from lb.http2.flow_control import INITIAL_WINDOW, WORKER_BUDGET
 from lb.http2.hpack import WORK_MAX
 
 # Concurrent streams: 100, plus a margin for clients that open streams before they receive SETTINGS.
@@ -21,39 +21,39 @@ CLIENT_BLOCK_MAX: Final = 256 * 1024
 BACKEND_BLOCK_MAX: Final = 16 * 1024 * 1024
 CLIENT_ENTRIES_MAX: Final = 16 * HEAD_FIELDS_MAX  # in one block; limits the time to decode it
 # Token buckets of one client connection: the burst, and the refill per second.
-RESETS: Final = (500, 1000)  # for streams that are cancelled early
-NUISANCES: Final = (500, 50)  # for PING, SETTINGS and oversized headers
+RESET_RATE_LIMIT: Final = (500, 1000)  # for streams that are cancelled early
+CONTROL_RATE_LIMIT: Final = (500, 50)  # for PING, SETTINGS and oversized headers
 BACKEND_STREAMS_MAX: Final = 100  # concurrent streams, if the backend advertises no limit
 
-_OF_CLIENTS: Final = Limits(
+_CLIENT_LIMITS: Final = Limits(
     STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX, CLIENT_ENTRIES_MAX
 )
-_OF_BACKENDS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX, WORK_MAX)
+_BACKEND_LIMITS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX, WORK_MAX)
 
 
-def with_client(head_bytes: int) -> Connection:
+def new_downstream_connection(head_bytes: int) -> Connection:
     """Return a server connection that advertises `head_bytes` as its maximum header list size."""
     settings: dict[int, int] = {
         Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
-        Setting.INITIAL_WINDOW_SIZE: FIRST_WINDOW,
+        Setting.INITIAL_WINDOW_SIZE: INITIAL_WINDOW,
         Setting.MAX_HEADER_LIST_SIZE: head_bytes,
         Setting.NO_RFC7540_PRIORITIES: 1,
     }
-    return Connection(settings, _OF_CLIENTS, OF_THIS_WORKER, server=True)
+    return Connection(settings, _CLIENT_LIMITS, WORKER_BUDGET, server=True)
 
 
-def with_backend() -> Connection:
+def new_upstream_connection() -> Connection:
     """Return a client connection for sending requests to a backend."""
     settings: dict[int, int] = {
         Setting.ENABLE_PUSH: 0,
-        Setting.INITIAL_WINDOW_SIZE: FIRST_WINDOW,
+        Setting.INITIAL_WINDOW_SIZE: INITIAL_WINDOW,
         Setting.MAX_HEADER_LIST_SIZE: HEAD_BYTES_MAX,
     }
-    return Connection(settings, _OF_BACKENDS, OF_THIS_WORKER, server=False)
+    return Connection(settings, _BACKEND_LIMITS, WORKER_BUDGET, server=False)
 
 
 @lru_cache(maxsize=64)  # Bounded, because a client can send arbitrary codes.
-def reason(code: int) -> str:
+def error_code_label(code: int) -> str:
     """Return the metric label for an error code, or `other` if the code is unknown."""
     try:
         return ErrorCode(code).name.lower()

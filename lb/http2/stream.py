@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from lb.http2.events import Headers
-from lb.http2.flow_control import FIRST_WINDOW
+from lb.http2.flow_control import INITIAL_WINDOW
 from lb.http2.hpack import Field
 
 # When this many bytes of one body are queued for the peer, the body's source is paused.
@@ -15,11 +15,11 @@ QUEUED_MAX: Final = 32 * 1024
 UNKNOWN: Final = -1  # an unknown body length
 
 _PSEUDO: Final = frozenset({b":authority", b":method", b":path", b":scheme"})
-# Connection-specific fields, and the empty name that marks an invalid one (`hpack.BAD`).
-_NEVER: Final = frozenset(
+# Connection-specific fields, and the empty name that marks an invalid one (`hpack.INVALID_FIELD`).
+_FORBIDDEN: Final = frozenset(
     {b"", b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
-_ODD: Final = _NEVER | {b"te", b"content-length"}
+_SPECIAL: Final = _FORBIDDEN | {b"te", b"content-length"}
 _IN_ORDER: Final = re.compile(rb"(?::(?:method|scheme|path|authority)\n){3,4}(?:[^:\n][^\n]*\n)*\Z")
 _WITHOUT_BODY: Final = frozenset({b"204", b"304"})
 
@@ -27,43 +27,63 @@ _WITHOUT_BODY: Final = frozenset({b"204", b"304"})
 class Stream:
     """The message and flow-control state of one stream, in both directions. Sizes are in bytes."""
 
-    __slots__ = ("began", "came", "ended", "ends", "expected", "extra", "held", "id", "is_head",
-                 "offset", "queue", "queued", "room", "sends", "sent", "size", "trailers", "unread",
-                 "whole")  # fmt: skip
+    __slots__ = (
+        "charged",
+        "end_queued",
+        "expected",
+        "got_headers",
+        "id",
+        "is_head",
+        "local_closed",
+        "memory",
+        "offset",
+        "queue",
+        "queued",
+        "received",
+        "recv_window",
+        "remote_closed",
+        "send_window",
+        "sent",
+        "target_window",
+        "trailers",
+        "unread",
+    )  # fmt: skip
 
-    def __init__(self, number: int, sends: int, *, whole: bool) -> None:
-        self.id = number
-        self.began = whole  # The peer's (final) headers have arrived.
-        self.whole = whole  # The peer has sent END_STREAM.
+    def __init__(self, stream_id: int, send_window: int, *, remote_closed: bool) -> None:
+        self.id = stream_id
+        self.got_headers = remote_closed  # The peer's (final) headers have arrived.
+        self.remote_closed = remote_closed  # The peer has sent END_STREAM.
         self.expected = UNKNOWN  # the body length that the peer declared
-        self.came = 0  # body bytes received
+        self.received = 0  # body bytes received
         self.unread = 0
-        self.room = 0 if whole else FIRST_WINDOW  # the remaining receive window
-        self.size = FIRST_WINDOW  # the target receive window
-        self.extra = 0  # the part of `size` that is charged to the worker's budget
+        self.recv_window = 0 if remote_closed else INITIAL_WINDOW  # the remaining receive window
+        self.target_window = INITIAL_WINDOW  # the target receive window
+        self.charged = 0  # the part of `target_window` that is charged to the worker's budget
         self.is_head = False  # a HEAD request, whose response has no body
-        self.sends = sends  # the send window
+        self.send_window = send_window  # the send window
         self.queue: deque[bytes] = deque()  # outgoing body; see QUEUED_MAX
         self.queued = 0
         self.offset = 0  # bytes of the queue's first piece that have been sent
-        self.held = 0  # bytes of memory that the queue and the trailers occupy
+        self.memory = 0  # bytes of memory that the queue and the trailers occupy
         self.sent = 0  # bytes of our body that have been put into frames
         self.trailers: list[Field] | None = None  # sent after the queue drains
-        self.ends = False  # The owner has ended the outgoing message.
-        self.ended = False  # END_STREAM has been sent.
+        self.end_queued = False  # The owner has ended the outgoing message.
+        self.local_closed = False  # END_STREAM has been sent.
 
-    def lacks(self) -> bool:
+    def length_mismatch(self) -> bool:
         """Whether the received body contradicts its Content-Length (RFC 9113 8.1.1)."""
         expected = self.expected
-        return expected >= 0 and (self.came > expected or (self.whole and self.came != expected))
+        return expected >= 0 and (
+            self.received > expected or (self.remote_closed and self.received != expected)
+        )
 
 
-def _length(value: bytes) -> int:
-    """Parse a Content-Length value, or return UNKNOWN if `is_length` rejects it."""
-    return int(value) if is_length(value) else UNKNOWN
+def _parse_length(value: bytes) -> int:
+    """Parse a Content-Length value, or return UNKNOWN if `is_valid_length` rejects it."""
+    return int(value) if is_valid_length(value) else UNKNOWN
 
 
-def is_length(value: bytes) -> bool:
+def is_valid_length(value: bytes) -> bool:
     """
     Whether a Content-Length value is strictly a decimal number of at most 18 digits.
 
@@ -73,12 +93,12 @@ def is_length(value: bytes) -> bool:
     return value.isdigit() and len(value) < 19
 
 
-def request_length(fields: Headers) -> int:
+def validate_request_headers(fields: Headers) -> int:
     """Validate request headers; return the Content-Length or UNKNOWN. Raises ValueError."""
-    said = dict(fields)
-    if len(said) == len(fields) and said.keys().isdisjoint(_ODD):
-        named = said.get(b":method", b"CONNECT") != b"CONNECT" and b":scheme" in said
-        if named and said.get(b":path") and _IN_ORDER.match(b"\n".join(said) + b"\n"):
+    by_name = dict(fields)
+    if len(by_name) == len(fields) and by_name.keys().isdisjoint(_SPECIAL):
+        has_pseudo = by_name.get(b":method", b"CONNECT") != b"CONNECT" and b":scheme" in by_name
+        if has_pseudo and by_name.get(b":path") and _IN_ORDER.match(b"\n".join(by_name) + b"\n"):
             return UNKNOWN  # Fast path for the common case.
     pseudo: dict[bytes, bytes] = {}
     length, regular = UNKNOWN, False
@@ -89,8 +109,8 @@ def request_length(fields: Headers) -> int:
             pseudo[name] = value
         else:
             regular = True
-            if name in _ODD:
-                length = _odd(name, value, length)
+            if name in _SPECIAL:
+                length = _check_special_header(name, value, length)
     method = pseudo.get(b":method")
     if method == b"CONNECT":
         if b":scheme" in pseudo or b":path" in pseudo or b":authority" not in pseudo:
@@ -100,7 +120,7 @@ def request_length(fields: Headers) -> int:
     return length
 
 
-def response_length(fields: Headers) -> tuple[bytes, int]:
+def validate_response_headers(fields: Headers) -> tuple[bytes, int]:
     """Validate response headers; return the status and body length. Raises ValueError."""
     name, status = fields[0] if fields else (b"", b"")
     if name != b":status" or len(status) != 3 or not status.isdigit() or status == b"101":
@@ -109,14 +129,14 @@ def response_length(fields: Headers) -> tuple[bytes, int]:
     for name, value in fields[1:]:
         if name[:1] == b":":
             raise ValueError("misplaced pseudo-header")
-        if name in _ODD:
-            length = _odd(name, value, length)
+        if name in _SPECIAL:
+            length = _check_special_header(name, value, length)
     return status, 0 if status in _WITHOUT_BODY else length
 
 
-def _odd(name: bytes, value: bytes, length: int) -> int:
+def _check_special_header(name: bytes, value: bytes, length: int) -> int:
     if name == b"content-length":
-        return _length(value)
+        return _parse_length(value)
     if name != b"te" or value.lower() != b"trailers":
         raise ValueError("a header is not allowed in HTTP/2")
     return length
@@ -124,5 +144,5 @@ def _odd(name: bytes, value: bytes, length: int) -> int:
 
 def check_trailers(fields: Headers) -> None:
     """Raise ValueError if trailers have a pseudo-header, invalid or connection-specific field."""
-    if any(name in _NEVER or name[:1] == b":" for name, _ in fields):
+    if any(name in _FORBIDDEN or name[:1] == b":" for name, _ in fields):
         raise ValueError("a trailer is not allowed in HTTP/2")

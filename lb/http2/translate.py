@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from lb.errors import BackendError, ClientError
-from lb.http.header_policy import folded, tells_who
+from lb.http.header_policy import fold_name, is_identity_header
 from lb.http.local_reply import REASONS
-from lb.http.message import RequestHead, ResponseHead, field_values
-from lb.http1 import fast_parser as plain_head
+from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http1 import fast_parser
 from lb.http1.forwarding import NOT_IN_TRAILERS
-from lb.http1.parser import WITH_RULES
-from lb.http2.stream import is_length
+from lb.http1.parser import SPECIAL_REQUEST_HEADERS
+from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -26,7 +26,7 @@ PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 Fields = list[tuple[bytes, bytes]]
 
 # Connection-specific fields, which HTTP/2 forbids (RFC 9113 8.2.2).
-_CONNECTIONS_OWN: Final = frozenset(
+_CONNECTION_SPECIFIC: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
 _SINGLE: Final = frozenset(
@@ -37,23 +37,23 @@ _UNDERSCORED: Final = re.compile(rb"\r\n([^\r:_]*_[^\r:]*):([^\r]*)")
 _WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
 
 
-def read_request(
+def request_from_h2(
     fields: Iterable[tuple[bytes, bytes]],
-    before: RequestHead | None,
+    previous: RequestHead | None,
     line_max: int,
     fields_max: int,
     *,
-    whole: bool,
+    end_stream: bool,
 ) -> RequestHead:
     """
     Convert the fields of an HTTP/2 request to a `RequestHead`.
 
     Args:
         fields: The decoded fields, including pseudo-headers.
-        before: The previous request on this connection, if any.
+        previous: The previous request on this connection, if any.
         line_max: The request line limit for the HTTP/1.1 parser.
         fields_max: The header limit for the HTTP/1.1 parser.
-        whole: HEADERS had END_STREAM, so there is no body.
+        end_stream: HEADERS had END_STREAM, so there is no body.
 
     Raises:
         ClientError: The request is malformed or exceeds a limit.
@@ -68,7 +68,7 @@ def read_request(
             pseudo[name] = value
         elif name == b"cookie":
             cookies.append(value)
-        elif name in _CONNECTIONS_OWN or b":" in name:
+        elif name in _CONNECTION_SPECIFIC or b":" in name:
             raise ClientError(400, "a header is not allowed in HTTP/2")
         else:
             lines.append(b"%b: %b" % (name, value))
@@ -78,11 +78,11 @@ def read_request(
     lines += _host_line(pseudo)
     if cookies:  # RFC 9113 8.2.3
         lines.append(b"cookie: " + b"; ".join(cookies))
-    lines += _framing_line(pseudo.get(b"content-length"), method, whole=whole)
-    octets = b"%b %b HTTP/1.1%b\r\n\r\n" % (method, target, b"\r\n".join(lines))
-    if _has_more_lines(octets, len(lines)):
+    lines += _framing_line(pseudo.get(b"content-length"), method, end_stream=end_stream)
+    raw = b"%b %b HTTP/1.1%b\r\n\r\n" % (method, target, b"\r\n".join(lines))
+    if _has_injected_lines(raw, len(lines)):
         raise ClientError(400, "CR or LF in a header field")
-    head = plain_head.read_request(octets, before, line_max, fields_max)
+    head = fast_parser.parse_request(raw, previous, line_max, fields_max)
     head.minor = HTTP2
     return head
 
@@ -95,28 +95,28 @@ def _host_line(pseudo: dict[bytes, bytes]) -> list[bytes]:
     return [] if host is None else [b"host: " + host]
 
 
-def _framing_line(length: bytes | None, method: bytes, *, whole: bool) -> list[bytes]:
+def _framing_line(length: bytes | None, method: bytes, *, end_stream: bool) -> list[bytes]:
     """Return the HTTP/1.1 header that delimits the body, if one is needed."""
     if length is not None:
-        if not is_length(length):
+        if not is_valid_length(length):
             raise ClientError(400, "malformed Content-Length")
         return [b"content-length: " + length]
-    if not whole:
+    if not end_stream:
         return [b"transfer-encoding: chunked"]
     # Some servers return 411 if these methods have no Content-Length.
     return [b"content-length: 0"] if method in _WITH_CONTENT else []
 
 
-def request_fields(block: bytes) -> Fields:
+def request_to_h2(block: bytes) -> Fields:
     """Convert HTTP/1.1 request headers to HTTP/2, without Host and connection-specific fields."""
     return [
         field
-        for field in fields_of(block[:-4])
-        if field[0] != b"host" and field[0] not in _CONNECTIONS_OWN
+        for field in lines_to_fields(block[:-4])
+        if field[0] != b"host" and field[0] not in _CONNECTION_SPECIFIC
     ]
 
 
-def metadata_of(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
+def underscore_headers(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
     """
     Return the request's fields that have `_` in their names, as gRPC metadata often does.
 
@@ -126,67 +126,75 @@ def metadata_of(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fi
     found = _UNDERSCORED.findall(head.fields.block)
     if not found:
         return []
-    taken = {folded(name.encode("latin-1")) for name in claimed}
-    taken.update(WITH_RULES, (folded(name) for name, _ in others))
+    reserved = {fold_name(name.encode("latin-1")) for name in claimed}
+    reserved.update(SPECIAL_REQUEST_HEADERS, (fold_name(name) for name, _ in others))
     return [
         (name.lower(), value.strip(b" \t"))
         for name, value in found
-        if (plain := folded(name.lower())) not in taken and not tells_who(plain)
+        if (plain := fold_name(name.lower())) not in reserved and not is_identity_header(plain)
     ]
 
 
-def with_underscored(head: RequestHead, claimed: Iterable[str]) -> RequestHead:
-    """Return a request that also forwards the fields that `metadata_of` allows."""
-    options = b",".join(field_values(head.fields.block, b"connection")).decode("latin-1")
-    ended = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
-    found = metadata_of(head, fields_of(head.fields.kept), [*claimed, *ended])
+def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> RequestHead:
+    """Return a request that also forwards the fields that `underscore_headers` allows."""
+    options = b",".join(header_values(head.fields.block, b"connection")).decode("latin-1")
+    hop_by_hop = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
+    found = underscore_headers(
+        head, lines_to_fields(head.fields.forwarded), [*claimed, *hop_by_hop]
+    )
     if not found:
         return head
     fields = head.fields.copy()
-    fields.kept += b"".join(b"\r\n%b: %b" % field for field in found)
-    return RequestHead(head.octets, head.method, head.target, head.minor, fields, head.normal)
+    fields.forwarded += b"".join(b"\r\n%b: %b" % field for field in found)
+    return RequestHead(head.raw, head.method, head.target, head.minor, fields, head.normalised)
 
 
-def read_response(
+def response_from_h2(
     fields: Iterable[tuple[bytes, bytes]],
-    before: ResponseHead | None,
+    previous: ResponseHead | None,
     method: bytes,
     *,
-    whole: bool,
+    end_stream: bool,
 ) -> ResponseHead:
     """
     Convert the fields of an HTTP/2 response to a `ResponseHead`.
 
-    `whole` means that HEADERS had END_STREAM. Raises BackendError if the response is malformed.
+    `end_stream` means that HEADERS had END_STREAM. Raises BackendError if the response is
+    malformed.
     """
-    status, sized = b"", False
+    status, has_length = b"", False
     lines = [b""]
     for name, value in fields:
         if name == b":status":
             status = value
-        elif name in _CONNECTIONS_OWN or b":" in name:
+        elif name in _CONNECTION_SPECIFIC or b":" in name:
             raise BackendError("a header is not allowed in HTTP/2")
         else:
             if name == b"content-length":
-                sized = True
-                if not is_length(value):
+                has_length = True
+                if not is_valid_length(value):
                     raise BackendError("malformed Content-Length")
             lines.append(b"%b: %b" % (name, value))
-    if not sized and method != b"HEAD" and status not in _WITHOUT_LENGTH and status[:1] != b"1":
-        lines.append(b"content-length: 0" if whole else b"transfer-encoding: chunked")
+    if (
+        not has_length
+        and method != b"HEAD"
+        and status not in _WITHOUT_LENGTH
+        and status[:1] != b"1"
+    ):
+        lines.append(b"content-length: 0" if end_stream else b"transfer-encoding: chunked")
     reason = REASONS.get(int(status), b"") if status.isdigit() else b""
     head = b"HTTP/1.1 %b %b%b\r\n\r\n" % (status, reason, b"\r\n".join(lines))
-    if _has_more_lines(head, len(lines)):
+    if _has_injected_lines(head, len(lines)):
         raise BackendError("CR or LF in a header field")
-    return plain_head.read_response(head, before)
+    return fast_parser.parse_response(head, previous)
 
 
-def _has_more_lines(head: bytes, count: int) -> bool:
+def _has_injected_lines(head: bytes, count: int) -> bool:
     """Whether a CR or LF in a value has injected lines beyond the expected `count`."""
     return head.count(b"\n") != count + 1 or head.count(b"\r") != count + 1
 
 
-def fields_of(lines: bytes) -> Fields:
+def lines_to_fields(lines: bytes) -> Fields:
     """Convert header lines, each preceded by CRLF, to HTTP/2 fields."""
     fields = []
     for line in lines[2:].split(b"\r\n") if lines else ():
@@ -195,13 +203,13 @@ def fields_of(lines: bytes) -> Fields:
     return fields
 
 
-def trailers_of(lines: bytes) -> Fields:
+def trailers_to_fields(lines: bytes) -> Fields:
     """Convert CRLF-terminated trailer lines to fields, dropping those forbidden in trailers."""
-    fields = fields_of(b"\r\n" + lines[:-2]) if lines else []
+    fields = lines_to_fields(b"\r\n" + lines[:-2]) if lines else []
     return [field for field in fields if field[0] not in NOT_IN_TRAILERS]
 
 
-def lines_of(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
+def trailers_to_lines(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Convert trailers to CRLF-terminated lines. Raises ClientError on CR, LF or NUL."""
     lines = [b"%b: %b\r\n" % field for field in fields]
     data = b"".join(lines)

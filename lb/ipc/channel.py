@@ -78,7 +78,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from lb.errors import OurError
+from lb.errors import InternalError
 from lb.support import linux
 
 Message = dict[str, Any]
@@ -88,7 +88,7 @@ MESSAGE_FDS_MAX = 64  # The kernel's limit is 253.
 CHANNEL_QUEUE_MAX = 1024  # Messages queued for a peer that is not reading.
 SPARE_FDS = 8  # Reserved so that a child with no free descriptors can still receive a new link.
 FRAME_BYTES_MAX = 16 * 1024 * 1024
-BEAT = 1.0  # Seconds between two `beat`s.
+HEARTBEAT_INTERVAL_S = 1.0  # Seconds between two `beat`s.
 
 _FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
 
@@ -103,27 +103,27 @@ def make_stream() -> tuple[socket.socket, socket.socket]:
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
 
 
-def seal(name: str, body: bytes) -> int:
+def write_sealed_memfd(name: str, body: bytes) -> int:
     """Return a sealed, immutable memfd that contains `body`."""
-    fd = linux.memory_file(name)
+    fd = linux.create_memfd(name)
     view = memoryview(body)
     while view:
         view = view[os.write(fd, view) :]
-    linux.seal(fd, content=True)
+    linux.seal_memfd(fd, content=True)
     return fd
 
 
-def unseal(fd: int) -> bytes:
+def read_memfd(fd: int) -> bytes:
     """Read a whole memfd without moving its file offset, which other processes share."""
     size = os.fstat(fd).st_size
-    pieces = []
+    chunks = []
     offset = 0
     while offset < size:
-        piece = os.pread(fd, size - offset, offset)
-        assert piece, "internal error: shared memory ended during a read"
-        pieces.append(piece)
-        offset += len(piece)
-    return b"".join(pieces)
+        chunk = os.pread(fd, size - offset, offset)
+        assert chunk, "internal error: shared memory ended during a read"
+        chunks.append(chunk)
+        offset += len(chunk)
+    return b"".join(chunks)
 
 
 class Channel:
@@ -148,11 +148,11 @@ class Channel:
         self._loop = loop
         self._on_message = on_message
         self._on_end = on_end
-        self._waiting: deque[tuple[bytes, list[int]]] = deque()
+        self._send_queue: deque[tuple[bytes, list[int]]] = deque()
         self._open = True
-        self._room = spare
-        self._spare = _take_room(spare)
-        loop.add_reader(sock.fileno(), self._readable)
+        self._spare_count = spare
+        self._spare = _reserve_fds(spare)
+        loop.add_reader(sock.fileno(), self._on_readable)
 
     def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
         """Send or queue a message. This does nothing after the channel has ended."""
@@ -160,22 +160,22 @@ class Channel:
             return
         data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
         if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
-            raise OurError(
+            raise InternalError(
                 f"internal error: the {kind!r} message between Accord's processes is too large: "
                 f"{len(data)} bytes and {len(fds)} file descriptors"
             )
         try:
-            if not self._waiting and self._push(data, fds):
+            if not self._send_queue and self._try_send(data, fds):
                 return
         except OSError:
-            self._lost()
+            self._on_send_error()
             return
-        if len(self._waiting) >= CHANNEL_QUEUE_MAX:
-            self._end()
+        if len(self._send_queue) >= CHANNEL_QUEUE_MAX:
+            self._close_and_notify()
             return
-        if not self._waiting:
-            self._loop.add_writer(self._sock.fileno(), self._writable)
-        self._waiting.append((data, [os.dup(fd) for fd in fds]))
+        if not self._send_queue:
+            self._loop.add_writer(self._sock.fileno(), self._on_writable)
+        self._send_queue.append((data, [os.dup(fd) for fd in fds]))
 
     def fileno(self) -> int:
         """Return this end's file descriptor, for handing it to a successor process."""
@@ -188,37 +188,37 @@ class Channel:
         self._open = False
         self._loop.remove_reader(self._sock.fileno())
         self._loop.remove_writer(self._sock.fileno())
-        for _, fds in self._waiting:
-            close_all(fds)
-        self._waiting.clear()
-        close_all(self._spare)
+        for _, fds in self._send_queue:
+            close_fds(fds)
+        self._send_queue.clear()
+        close_fds(self._spare)
         self._sock.close()
 
-    def _push(self, data: bytes, fds: Sequence[int]) -> bool:
+    def _try_send(self, data: bytes, fds: Sequence[int]) -> bool:
         try:
             socket.send_fds(self._sock, [data], list(fds))
         except BlockingIOError:
             return False
         return True
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
         try:
-            while self._waiting and self._push(*self._waiting[0]):
-                close_all(self._waiting.popleft()[1])
+            while self._send_queue and self._try_send(*self._send_queue[0]):
+                close_fds(self._send_queue.popleft()[1])
         except OSError:
-            self._lost()
+            self._on_send_error()
             return
-        if not self._waiting:
+        if not self._send_queue:
             self._loop.remove_writer(self._sock.fileno())
 
-    def _lost(self) -> None:
+    def _on_send_error(self) -> None:
         """Handle a failed send: deliver the messages that the peer sent earlier, and then end."""
-        self._readable()
-        self._end()
+        self._on_readable()
+        self._close_and_notify()
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         while self._open:
-            close_all(self._spare)
+            close_fds(self._spare)
             try:
                 data, fds, flags = _receive(self._sock)
             except BlockingIOError:
@@ -226,28 +226,28 @@ class Channel:
             except ConnectionError:
                 data, fds, flags = b"", [], 0
             finally:
-                self._spare = _take_room(self._room)
+                self._spare = _reserve_fds(self._spare_count)
             if not data:
-                self._end()
+                self._close_and_notify()
                 return
             assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), (
                 "internal error: a message between processes is too large"
             )
             self._on_message(json.loads(data), fds)
 
-    def _end(self) -> None:
+    def _close_and_notify(self) -> None:
         if self._open:
             self.close()
             self._on_end()
 
 
-def _take_room(count: int) -> list[int]:
+def _reserve_fds(count: int) -> list[int]:
     """Reserve up to `count` file descriptors by opening /dev/null."""
-    taken: list[int] = []
+    fds: list[int] = []
     with suppress(OSError):
-        while len(taken) < count:
-            taken.append(os.open(os.devnull, os.O_RDONLY))
-    return taken
+        while len(fds) < count:
+            fds.append(os.open(os.devnull, os.O_RDONLY))
+    return fds
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
@@ -263,13 +263,13 @@ def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
         socket.CMSG_SPACE(MESSAGE_FDS_MAX * fds.itemsize),
         socket.MSG_CMSG_CLOEXEC,
     )
-    for level, kind, piece in ancillary:
+    for level, kind, chunk in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-            fds.frombytes(piece)
+            fds.frombytes(chunk)
     return data, fds.tolist(), flags
 
 
-def close_all(fds: Sequence[int]) -> None:
+def close_fds(fds: Sequence[int]) -> None:
     """Close all of these file descriptors."""
     for fd in fds:
         os.close(fd)
@@ -287,14 +287,14 @@ class Frame:
         head = json.dumps({"kind": self.kind, **self.fields}, separators=(",", ":")).encode()
         length = _FRAME.size - 4 + len(head) + len(self.body)
         if length > FRAME_BYTES_MAX:
-            raise OurError(
+            raise InternalError(
                 f"internal error: the {self.kind!r} message is too large ({length} bytes) to pass "
                 "between Accord's processes"
             )
         return b"".join((_FRAME.pack(length, len(head)), head, self.body))
 
 
-class Framer:
+class FrameParser:
     """An incremental parser that splits a byte stream into frames."""
 
     def __init__(self) -> None:
@@ -308,7 +308,7 @@ class Framer:
         while len(buffer) - start >= _FRAME.size:
             length, head_length = _FRAME.unpack_from(buffer, start)
             if length > FRAME_BYTES_MAX or head_length > length:
-                raise OurError(
+                raise InternalError(
                     "internal error: malformed message between Accord's processes: invalid frame "
                     f"length of {length} bytes"
                 )
@@ -327,8 +327,8 @@ class FrameStream(asyncio.Protocol):
     """
     One end of the stream between the controller and a worker. Create it with `open_stream`.
 
-    `send` never blocks, and `waiting` gives the backlog. `on_end` is called once, regardless of
-    which side closed.
+    `send` never blocks, and `buffered_bytes` gives the backlog. `on_end` is called once, regardless
+    of which side closed.
     """
 
     def __init__(
@@ -338,7 +338,7 @@ class FrameStream(asyncio.Protocol):
     ) -> None:
         self._on_frame = on_frame
         self._on_end = on_end
-        self._framer = Framer()
+        self._framer = FrameParser()
         self._transport: asyncio.WriteTransport | None = None
 
     def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
@@ -347,7 +347,7 @@ class FrameStream(asyncio.Protocol):
             self._transport.write(Frame(kind, fields, body).pack())
 
     @property
-    def waiting(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of bytes in the transport's write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 

@@ -18,12 +18,12 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
-from lb.errors import OperatorError, UsageError, told
-from lb.ipc.build_id import BUILD
-from lb.ipc.channel import BEAT, SPARE_FDS, Channel, Message
+from lb.errors import OperatorError, UsageError, format_cli_error
+from lb.ipc.build_id import BUILD_ID
+from lb.ipc.channel import HEARTBEAT_INTERVAL_S, SPARE_FDS, Channel, Message
 from lb.ipc.event_loop import EventLoop
 
-FOR_THE_SUPERVISOR = (
+SUPERVISOR_SIGNALS = (
     signal.SIGHUP,
     signal.SIGINT,
     signal.SIGTERM,
@@ -31,7 +31,7 @@ FOR_THE_SUPERVISOR = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-DESCRIPTORS_MAX = 1_048_576
+FDS_MAX = 1_048_576
 STDOUT, STDERR = 1, 2
 EXIT_DISK_FAILED = 74  # The controller could not make its log durable. EX_IOERR in sysexits.h.
 
@@ -40,8 +40,8 @@ class SupervisorLink:
     """
     A child's end of the supervisor channel. It sends `hello`, and then a heartbeat every second.
 
-    `take_asked` returns whether a readiness probe has arrived since its previous call. `on_beat` is
-    called at each heartbeat with its delay in seconds.
+    `take_asked` returns whether a readiness probe has arrived since its previous call.
+    `on_heartbeat` is called at each heartbeat with its delay in seconds.
     """
 
     def __init__(
@@ -49,17 +49,17 @@ class SupervisorLink:
         fd: int,
         on_message: Callable[[Message, list[int]], None],
         on_end: Callable[[], None],
-        take_asked: Callable[[], bool],
-        on_beat: Callable[[float], None] = lambda late: None,
+        take_probed: Callable[[], bool],
+        on_heartbeat: Callable[[float], None] = lambda late: None,
     ) -> None:
-        self._take_asked = take_asked
-        self._on_beat = on_beat
+        self._take_probed = take_probed
+        self._on_heartbeat = on_heartbeat
         self._loop = asyncio.get_running_loop()
         sock = socket.socket(fileno=fd)
         self._channel = Channel(sock, self._loop, on_message, on_end, SPARE_FDS)
-        self._channel.send("hello", build=BUILD)
-        self._due = self._loop.time() + BEAT
-        self._timer = self._loop.call_at(self._due, self._beat)
+        self._channel.send("hello", build=BUILD_ID)
+        self._due = self._loop.time() + HEARTBEAT_INTERVAL_S
+        self._timer = self._loop.call_at(self._due, self._on_heartbeat_timer)
 
     def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
         self._channel.send(kind, fds, **fields)
@@ -68,18 +68,18 @@ class SupervisorLink:
         self._timer.cancel()
         self._channel.close()
 
-    def beat_now(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat now. It reports readiness probes, which matter during shutdown."""
-        self._channel.send("beat", asked=self._take_asked())
+        self._channel.send("beat", asked=self._take_probed())
 
-    def _beat(self) -> None:
-        self._on_beat(self._loop.time() - self._due)
-        self.beat_now()
-        self._due = self._loop.time() + BEAT
-        self._timer = self._loop.call_at(self._due, self._beat)
+    def _on_heartbeat_timer(self) -> None:
+        self._on_heartbeat(self._loop.time() - self._due)
+        self.send_heartbeat()
+        self._due = self._loop.time() + HEARTBEAT_INTERVAL_S
+        self._timer = self._loop.call_at(self._due, self._on_heartbeat_timer)
 
 
-def refuse_optimised() -> None:
+def require_assertions() -> None:
     """Raise UsageError under `python -O`, because Accord relies on its assertions."""
     if not __debug__:
         raise UsageError(
@@ -88,47 +88,47 @@ def refuse_optimised() -> None:
         )
 
 
-def take_descriptors() -> None:
+def raise_fd_limit() -> None:
     """Raise the soft limit on file descriptors. Each client needs one or two."""
     with suppress(OSError):  # A seccomp filter may deny this. The current limit then stays.
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
-        if soft != resource.RLIM_INFINITY and soft < wanted:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        limit = FDS_MAX if hard == resource.RLIM_INFINITY else min(hard, FDS_MAX)
+        if soft != resource.RLIM_INFINITY and soft < limit:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
-def open_standard_ones() -> None:
+def ensure_std_streams() -> None:
     """Open /dev/null for any closed standard stream. libuv aborts if descriptors 0-2 are reused."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
-        os.set_inheritable(descriptor, True)
-    os.close(descriptor)
+    while (fd := os.open(os.devnull, os.O_RDWR)) <= STDERR:
+        os.set_inheritable(fd, True)
+    os.close(fd)
     # Python sets these to None if they were closed at startup.
     sys.stdout = sys.stdout or open(STDOUT, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(STDERR, "w", closefd=False)  # noqa: SIM115
 
 
-def parse_words(**wanted: type) -> SimpleNamespace:
+def parse_args(**types: type) -> SimpleNamespace:
     """Parse the `--name value` pairs that the supervisor passed, converting each to its type."""
-    said = dict(zip(sys.argv[1::2], sys.argv[2::2], strict=True))
-    return SimpleNamespace(**{name: kind(said[f"--{name}"]) for name, kind in wanted.items()})
+    args = dict(zip(sys.argv[1::2], sys.argv[2::2], strict=True))
+    return SimpleNamespace(**{name: kind(args[f"--{name}"]) for name, kind in types.items()})
 
 
 def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
     """Run a child's `work` and return its exit status. An OperatorError is printed to stderr."""
-    for number in FOR_THE_SUPERVISOR:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in SUPERVISOR_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
     # The supervisor blocked these signals so that they could not kill the child before this point.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_SUPERVISOR)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)
     try:
-        refuse_optimised()
+        require_assertions()
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(work())
     except OperatorError as error:
-        return tell(error)
+        return report_error(error)
 
 
-def tell(error: OperatorError) -> int:
+def report_error(error: OperatorError) -> int:
     """Print an error and its hint to stderr, and return its exit status."""
-    sys.stderr.write(f"{told(error)}\n")
+    sys.stderr.write(f"{format_cli_error(error)}\n")
     sys.stderr.flush()
     return error.exit_status

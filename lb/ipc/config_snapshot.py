@@ -6,14 +6,14 @@ parts, so that only changes are sent and each part is quick to decode:
 
 - `config`: a `model.WorkerConfig`.
 - `upstream/<name>/<k>`: up to 500 backends each.
-- `verdicts`: the results of active health checks.
+- `health`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `control/...`: state for the next controller, which is never sent to workers.
 
-The controller builds editions (`Composer`), the supervisor stores them (`pack`), and workers read
-them (`Assembly`). The registry determines the backends. The config file is used only for an
-upstream that is not in the registry yet.
+The controller builds editions (`SnapshotBuilder`), the supervisor stores them (`pack`), and workers
+read them (`SnapshotAssembler`). The registry determines the backends. The config file is used only
+for an upstream that is not in the registry yet.
 
 Editions have no compression or checksums, because they never leave the machine or reach a disk.
 """
@@ -39,10 +39,23 @@ from typing import TYPE_CHECKING, Any, get_args, get_origin, get_type_hints
 
 import orjson
 
-from lb.balance.outlier import Ejected, Ejection, ejections_from_plain, ejections_to_plain
-from lb.errors import OurError
-from lb.ipc.endpoints import BackendRow, Resolved, Weights, backends_of, dialled, found_by, is_name
-from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, plan, sources_of
+from lb.balance.outlier import Ejected, Ejection, ejections_from_dict, ejections_to_dict
+from lb.errors import InternalError
+from lb.ipc.endpoints import (
+    BackendRow,
+    Resolved,
+    Weights,
+    allowed_endpoints,
+    backend_hostname,
+    backend_rows,
+    needs_resolving,
+)
+from lb.ipc.worker_config import (
+    NO_CERTIFICATES,
+    Certificates,
+    build_worker_config,
+    sources_by_digest,
+)
 from lb.model import Endpoint, Health, State, WorkerConfig
 
 if TYPE_CHECKING:
@@ -50,13 +63,13 @@ if TYPE_CHECKING:
     from lb.registry import Block, Purge, Registry
 
 FORMAT = 1
-READABLE = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
+READABLE_FORMATS = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
 MAGIC = b"ACCE"
 PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that follows.
 
 CONFIG = "config"
-VERDICTS = "verdicts"
-STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
+HEALTH = "verdicts"
+STARTING = "/starting"  # Appended to an upstream's name within `health`.
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 PURGES = "purges"
@@ -68,25 +81,25 @@ PLUGIN = "plugin/"  # Plugin source, by digest.
 PART_BACKENDS_MAX = 500
 SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
-Verdicts = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
+HealthStatuses = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
 
 _STATES = {state.value: state for state in State}
 _HEALTHS = {health.value: health for health in Health}
 
 
-class FormatError(OurError):
+class SnapshotFormatError(InternalError):
     """A packed edition has an unsupported format, or is truncated or corrupt."""
 
 
 @dataclass(frozen=True, slots=True)
-class Edition:
+class ConfigSnapshot:
     """One snapshot, made at registry `revision`. Unchanged parts are shared between editions."""
 
     number: int
     revision: int
     parts: dict[str, bytes]
 
-    def for_workers(self) -> dict[str, bytes]:
+    def worker_parts(self) -> dict[str, bytes]:
         """Return the parts that are sent to workers."""
         return {name: body for name, body in self.parts.items() if not name.startswith(CONTROL)}
 
@@ -101,12 +114,12 @@ class UpstreamPart:
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class SnapshotInputs:
     """The inputs of an edition. Their values are replaced, but never mutated."""
 
     config: schema.Config
     registry: Registry
-    verdicts: Verdicts = field(default_factory=dict)
+    health: HealthStatuses = field(default_factory=dict)
     resolved: Resolved = field(default_factory=dict)
     weights: Weights = field(default_factory=dict)
     certificates: Certificates = NO_CERTIFICATES
@@ -121,40 +134,40 @@ class Sources:
 
 
 @dataclass(slots=True)
-class _Composed:
+class _EncodedUpstream:
     """The encoded parts of one upstream, and the inputs that produced them."""
 
     source: object  # The registry entry or the file's list, retained so that `is` is safe.
     forced: Mapping[str, str] | None  # "up" or "down" by backend key; overrides the state.
     names: tuple[str, ...]  # The addresses that need resolving.
-    answers: tuple[object, ...]  # Their resolved addresses and weights.
+    resolutions: tuple[object, ...]  # Their resolved addresses and weights.
     rows: Sequence[BackendRow]
     bodies: dict[str, bytes]
     admins: Container[str]
 
 
-class Composer:
+class SnapshotBuilder:
     """
     Builds editions, and caches the parts of the previous one.
 
     A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
-    backend among a thousand re-encodes only `verdicts`.
+    backend among a thousand re-encodes only `health`.
     """
 
     def __init__(self, node: str, via: str) -> None:
         self._node = node
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
-        self._verdicts: tuple[object, bytes] = (None, b"")
+        self._health: tuple[object, bytes] = (None, b"")
         self._ejections: tuple[object, bytes] = (None, b"")
         self._blocks: tuple[object, bytes] = (None, b"")
         self._purges: tuple[object, bytes] = (None, b"")
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})
-        self._upstreams: dict[str, _Composed] = {}
+        self._upstreams: dict[str, _EncodedUpstream] = {}
 
-    def compose(
-        self, sources: Sources, number: int, extra: Mapping[str, bytes] | None = None
-    ) -> Edition:
+    def build(
+        self, sources: SnapshotInputs, number: int, extra: Mapping[str, bytes] | None = None
+    ) -> ConfigSnapshot:
         """Build the edition `number`. `extra` holds the `control/` parts."""
         parts = {CONFIG: self._config_part(sources)}
         upstreams = {}
@@ -162,7 +175,7 @@ class Composer:
             upstreams[name] = self._upstream_parts(name, upstream, sources)
             parts.update(upstreams[name].bodies)
         self._upstreams = upstreams  # Drops removed upstreams from the cache.
-        parts[VERDICTS] = self._verdicts_part(sources.verdicts)
+        parts[HEALTH] = self._health_part(sources.health)
         if sources.ejections:
             parts[EJECTIONS] = self._ejections_part(sources.ejections)
         if sources.registry.blocks:
@@ -174,38 +187,38 @@ class Composer:
         if extra:
             assert all(name.startswith(CONTROL) for name in extra)
             parts.update(extra)
-        return Edition(number, sources.registry.revision, parts)
+        return ConfigSnapshot(number, sources.registry.revision, parts)
 
     def _plugin_parts(self, config: schema.Config) -> dict[str, bytes]:
         last, parts = self._plugins
         if last is not config:
-            parts = {PLUGIN + mark: source for mark, source in sources_of(config).items()}
+            parts = {PLUGIN + key: source for key, source in sources_by_digest(config).items()}
             self._plugins = (config, parts)
         return parts
 
-    def _config_part(self, sources: Sources) -> bytes:
+    def _config_part(self, sources: SnapshotInputs) -> bytes:
         config, registry = sources.config, sources.registry
         # Only plugins use the instance count. Without them, membership changes need no new part.
         count = sources.instances if config.plugins.code else 1
-        terms = sources.certificates, count, registry.splits, sources.isolated
+        inputs = sources.certificates, count, registry.splits, sources.isolated
         last, body = self._config
-        if any(map(is_not, last, (config, *terms))):
-            body = orjson.dumps(plan(config, self._node, self._via, *terms))
-            self._config = (config, *terms), body
+        if any(map(is_not, last, (config, *inputs))):
+            body = orjson.dumps(build_worker_config(config, self._node, self._via, *inputs))
+            self._config = (config, *inputs), body
         return body
 
-    def _verdicts_part(self, verdicts: Verdicts) -> bytes:
-        last, body = self._verdicts
-        if last is not verdicts:
-            body = _encode_verdicts(verdicts)
-            self._verdicts = (verdicts, body)
+    def _health_part(self, statuses: HealthStatuses) -> bytes:
+        last, body = self._health
+        if last is not statuses:
+            body = _encode_health(statuses)
+            self._health = (statuses, body)
         return body
 
     def _ejections_part(self, ejections: Ejected) -> bytes:
         last, body = self._ejections
         if last is not ejections:
-            plain = {name: ejections_to_plain(each) for name, each in ejections.items()}
-            body = orjson.dumps(plain)
+            data = {name: ejections_to_dict(each) for name, each in ejections.items()}
+            body = orjson.dumps(data)
             self._ejections = (ejections, body)
         return body
 
@@ -223,7 +236,9 @@ class Composer:
             self._purges = (purges, body)
         return body
 
-    def _upstream_parts(self, name: str, upstream: schema.Upstream, sources: Sources) -> _Composed:
+    def _upstream_parts(
+        self, name: str, upstream: schema.Upstream, sources: SnapshotInputs
+    ) -> _EncodedUpstream:
         entry = sources.registry.upstreams.get(name)
         source = upstream.backends if entry is None else entry
         last = self._upstreams.get(name)
@@ -234,27 +249,27 @@ class Composer:
             and source is not None
             and last.forced == forced
             and last.admins is sources.admins
-            and _answers(last.names, sources) == last.answers
+            and _resolutions(last.names, sources) == last.resolutions
         ):
             return last
-        rows = backends_of(name, upstream, entry)
+        rows = backend_rows(name, upstream, entry)
         if forced:
-            rows = [_forced(row, forced.get(row.key)) for row in rows]
-        names = tuple({row.address: None for row in rows if is_name(row.address)})
-        answers = _answers(names, sources)
+            rows = [_apply_forced_state(row, forced.get(row.key)) for row in rows]
+        names = tuple({row.address: None for row in rows if needs_resolving(row.address)})
+        resolutions = _resolutions(names, sources)
         # If one backend among thousands changed, re-encode only its part.
-        known = last is not None and (last.names, last.answers) == (names, answers)
-        alike = last if known and last and last.admins is sources.admins else None
-        addresses = [dialled(row, sources.resolved, sources.admins) for row in rows]
-        bodies = _encode_upstream(name, rows, addresses, sources.weights, alike)
-        return _Composed(source, forced, names, answers, rows, bodies, sources.admins)
+        known = last is not None and (last.names, last.resolutions) == (names, resolutions)
+        reusable = last if known and last and last.admins is sources.admins else None
+        addresses = [allowed_endpoints(row, sources.resolved, sources.admins) for row in rows]
+        bodies = _encode_upstream(name, rows, addresses, sources.weights, reusable)
+        return _EncodedUpstream(source, forced, names, resolutions, rows, bodies, sources.admins)
 
 
-def _answers(names: Iterable[str], sources: Sources) -> tuple[object, ...]:
+def _resolutions(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
     return tuple((sources.resolved.get(each), sources.weights.get(each)) for each in names)
 
 
-def _forced(row: BackendRow, to: str | None) -> BackendRow:
+def _apply_forced_state(row: BackendRow, to: str | None) -> BackendRow:
     if to is None:
         return row
     state = State.ACTIVE if to == "up" else State.DISABLED
@@ -266,7 +281,7 @@ def _encode_upstream(
     rows: Sequence[BackendRow],
     addresses: Sequence[tuple[str, ...]],
     weights: Weights,
-    last: _Composed | None,
+    last: _EncodedUpstream | None,
 ) -> dict[str, bytes]:
     """
     Encode an upstream's parts. Even an empty upstream has one part.
@@ -274,7 +289,7 @@ def _encode_upstream(
     A part whose rows are unchanged is reused from `last`, as the same object.
     """
     uneven = any(weights.get(row.address) for row in rows) if weights else False
-    scale = SCALE_MAX if uneven else share_scale({len(each) for each in addresses})
+    scale = SCALE_MAX if uneven else weight_scale({len(each) for each in addresses})
     parts = {}
     for index, start in enumerate(range(0, len(rows) or 1, PART_BACKENDS_MAX)):
         end = start + PART_BACKENDS_MAX
@@ -287,25 +302,25 @@ def _encode_upstream(
             if each == (row.address,) and scale == 1:  # The common case: a literal address.
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
                 continue
-            host = (found_by(row.address),) if is_name(row.address) else ()
-            said = weights.get(row.address) or dict.fromkeys(each, 1.0)
-            total = sum(said.get(address, 1.0) for address in each)
+            host = (backend_hostname(row.address),) if needs_resolving(row.address) else ()
+            shares = weights.get(row.address) or dict.fromkeys(each, 1.0)
+            total = sum(shares.get(address, 1.0) for address in each)
             for address in each or ("",):
-                weight = share_weight(row.weight, total / said.get(address, 1.0), scale)
+                weight = endpoint_weight(row.weight, total / shares.get(address, 1.0), scale)
                 endpoints.append((row.key, address, weight, row.state, row.backup, *host))
         # Older versions need `revision`, and they read this part after a downgrade.
-        plain = {"upstream": name, "index": index, "revision": 0, "endpoints": endpoints}
-        parts[part] = orjson.dumps(plain)
+        data = {"upstream": name, "index": index, "revision": 0, "endpoints": endpoints}
+        parts[part] = orjson.dumps(data)
     return parts
 
 
-def share_scale(counts: Collection[int]) -> int:
+def weight_scale(counts: Collection[int]) -> int:
     """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
     scale = math.lcm(*(count for count in counts if count))
     return min(scale, SCALE_MAX)
 
 
-def share_weight(weight: int, count: float, scale: int) -> int:
+def endpoint_weight(weight: int, count: float, scale: int) -> int:
     """Return one of `count` endpoints' scaled weight. It is within 0.1% if the scale was capped."""
     if weight == 0 or count == 0:
         return 0
@@ -315,31 +330,33 @@ def share_weight(weight: int, count: float, scale: int) -> int:
 # Serialising editions
 
 
-def pack(edition: Edition) -> bytes:
+def pack(snapshot: ConfigSnapshot) -> bytes:
     """Serialise an edition as a preface, a table of its parts, and the parts."""
     table = orjson.dumps(
         {
-            "number": edition.number,
-            "revision": edition.revision,
-            "parts": [(name, len(body)) for name, body in edition.parts.items()],
+            "number": snapshot.number,
+            "revision": snapshot.revision,
+            "parts": [(name, len(body)) for name, body in snapshot.parts.items()],
         }
     )
     return b"".join(
-        (PREFACE.pack(MAGIC, FORMAT, len(table)), table, *edition.parts.values()),
+        (PREFACE.pack(MAGIC, FORMAT, len(table)), table, *snapshot.parts.values()),
     )
 
 
-def unpack(data: bytes) -> Edition:
-    """Deserialise the output of `pack`. Raise FormatError if it cannot be read."""
+def unpack(data: bytes) -> ConfigSnapshot:
+    """Deserialise the output of `pack`. Raise SnapshotFormatError if it cannot be read."""
     if len(data) < PREFACE.size:
-        raise FormatError(
+        raise SnapshotFormatError(
             f"internal error: the config sent to a worker process is truncated ({len(data)} bytes)"
         )
     magic, number, table_bytes = PREFACE.unpack_from(data)
     if magic != MAGIC:
-        raise FormatError("internal error: the data sent to a worker process is not a config")
-    if number not in READABLE:
-        raise FormatError(
+        raise SnapshotFormatError(
+            "internal error: the data sent to a worker process is not a config"
+        )
+    if number not in READABLE_FORMATS:
+        raise SnapshotFormatError(
             f"the config sent to a worker process has format {number}, but this version reads "
             f"format {FORMAT}"
         )
@@ -347,18 +364,18 @@ def unpack(data: bytes) -> Edition:
     try:
         table = orjson.loads(data[PREFACE.size : start])
     except orjson.JSONDecodeError as error:
-        raise FormatError(
+        raise SnapshotFormatError(
             "internal error: the config sent to a worker process has a corrupt section table"
         ) from error
     if len(data) != start + sum(length for _, length in table["parts"]):
-        raise FormatError(
+        raise SnapshotFormatError(
             "internal error: sections of the config sent to a worker process are truncated"
         )
     parts = {}
     for name, length in table["parts"]:
         parts[name] = data[start : start + length]
         start += length
-    return Edition(table["number"], table["revision"], parts)
+    return ConfigSnapshot(table["number"], table["revision"], parts)
 
 
 def digest(body: bytes) -> str:
@@ -371,86 +388,86 @@ def digest(body: bytes) -> str:
 
 def decode_config(body: bytes) -> WorkerConfig:
     """Read the `config` part."""
-    config: WorkerConfig = _reader(WorkerConfig)(orjson.loads(body))
+    config: WorkerConfig = _make_decoder(WorkerConfig)(orjson.loads(body))
     return config
 
 
 @cache
-def _reader(kind: Any) -> Callable[[Any], Any]:
+def _make_decoder(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
     kinds = get_args(kind)
     if isinstance(kind, UnionType):  # Always `X | None`.
-        read = _reader(kinds[0])
-        return _as_it_is if read is _as_it_is else lambda plain: plain and read(plain)
+        read = _make_decoder(kinds[0])
+        return _identity if read is _identity else lambda data: data and read(data)
     if get_origin(kind) is tuple:
-        read = _reader(kinds[0])
-        return tuple if read is _as_it_is else lambda plain: tuple(map(read, plain))
+        read = _make_decoder(kinds[0])
+        return tuple if read is _identity else lambda data: tuple(map(read, data))
     if not (isinstance(kind, type) and is_dataclass(kind)):
-        return _as_it_is
-    readers = {name: _reader(each) for name, each in get_type_hints(kind).items()}
-    some = [(name, read) for name, read in readers.items() if read is not _as_it_is]
+        return _identity
+    readers = {name: _make_decoder(each) for name, each in get_type_hints(kind).items()}
+    converters = [(name, read) for name, read in readers.items() if read is not _identity]
 
-    def make(plain: dict[str, Any]) -> Any:
-        for name in plain.keys() - readers.keys():  # Another version may write extra fields.
-            del plain[name]
-        for name, read in some:
-            if name in plain:  # It may also omit some.
-                plain[name] = read(plain[name])
-        return kind(**plain)
+    def make(data: dict[str, Any]) -> Any:
+        for name in data.keys() - readers.keys():  # Another version may write extra fields.
+            del data[name]
+        for name, read in converters:
+            if name in data:  # It may also omit some.
+                data[name] = read(data[name])
+        return kind(**data)
 
     return make
 
 
-def _as_it_is(plain: Any) -> Any:
-    return plain
+def _identity(data: Any) -> Any:
+    return data
 
 
 def decode_upstream(body: bytes) -> UpstreamPart:
     """Read one `upstream/<name>/<k>` part."""
-    plain = orjson.loads(body)
+    data = orjson.loads(body)
     endpoints = tuple(
         Endpoint(key, address, weight, _STATES[state], backup, *host)
-        for key, address, weight, state, backup, *host in plain["endpoints"]
+        for key, address, weight, state, backup, *host in data["endpoints"]
     )
-    return UpstreamPart(plain["upstream"], plain["index"], endpoints)
+    return UpstreamPart(data["upstream"], data["index"], endpoints)
 
 
-def _encode_verdicts(verdicts: Verdicts) -> bytes:
+def _encode_health(statuses: HealthStatuses) -> bytes:
     """
-    Write the `verdicts` part.
+    Write the `statuses` part.
 
     After a downgrade, older workers start from this part, and they do not know the status
     `starting`. Such endpoints are therefore written as unhealthy and listed a second time.
     """
-    plain: dict[str, dict[str, Health]] = {}
-    for name, each in verdicts.items():
+    data: dict[str, dict[str, Health]] = {}
+    for name, each in statuses.items():
         starting = {at: Health.UNHEALTHY for at, one in each.items() if one is Health.STARTING}
-        plain[name] = {**each, **starting}
+        data[name] = {**each, **starting}
         if starting:
-            plain[name + STARTING] = starting
-    return orjson.dumps(plain)
+            data[name + STARTING] = starting
+    return orjson.dumps(data)
 
 
-def decode_verdicts(body: bytes) -> dict[str, dict[str, Health]]:
-    """Decode the `verdicts` part: each checked endpoint's health, by upstream and endpoint ID."""
-    plain: dict[str, dict[str, str]] = orjson.loads(body)
+def decode_health(body: bytes) -> dict[str, dict[str, Health]]:
+    """Decode the `statuses` part: each checked endpoint's health, by upstream and endpoint ID."""
+    data: dict[str, dict[str, str]] = orjson.loads(body)
     return {
-        upstream: {address: _HEALTHS[value] for address, value in verdicts.items()}
-        | dict.fromkeys(plain.get(upstream + STARTING, ()), Health.STARTING)
-        for upstream, verdicts in plain.items()
+        upstream: {address: _HEALTHS[value] for address, value in statuses.items()}
+        | dict.fromkeys(data.get(upstream + STARTING, ()), Health.STARTING)
+        for upstream, statuses in data.items()
         if not upstream.endswith(STARTING)
     }
 
 
 def decode_ejections(body: bytes) -> dict[str, dict[str, Ejection]]:
     """Decode the `ejections` part: the ejected endpoints, by upstream and endpoint ID."""
-    plain = orjson.loads(body)
-    return {upstream: ejections_from_plain(each) for upstream, each in plain.items()}
+    data = orjson.loads(body)
+    return {upstream: ejections_from_dict(each) for upstream, each in data.items()}
 
 
 _DECODERS: dict[str, Callable[[bytes], Any]] = {
     CONFIG: decode_config,
-    VERDICTS: decode_verdicts,
+    HEALTH: decode_health,
     EJECTIONS: decode_ejections,
     BLOCKS: orjson.loads,  # Expiry time by client.
     PURGES: orjson.loads,  # See `proxy.purges`.
@@ -458,7 +475,7 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class EditionChange:
+class SnapshotDelta:
     """
     The changes that a commit made. A field is None if it is unchanged.
 
@@ -467,17 +484,19 @@ class EditionChange:
     """
 
     number: int
-    plans: WorkerConfig | None
+    config: WorkerConfig | None
     upstreams: dict[str, tuple[Endpoint, ...]] | None
-    verdicts: dict[str, dict[str, Health]] | None
-    material: dict[str, bytes] | None = field(default=None, repr=False)
+    health: dict[str, dict[str, Health]] | None
+    tls_material: dict[str, bytes] | None = field(default=None, repr=False)
     ejections: dict[str, dict[str, Ejection]] | None = None
-    sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `plans`.
+    sources: dict[str, bytes] | None = field(
+        default=None, repr=False
+    )  # Set together with `config`.
     blocks: dict[str, float] | None = None
     purges: list[list[object]] | None = None
 
 
-class Assembly:
+class SnapshotAssembler:
     """
     Collects parts as they arrive, and combines them into an edition at each commit.
 
@@ -513,49 +532,51 @@ class Assembly:
             del self.digests[name]
             self._changed.add(name)
 
-    def commit(self, number: int) -> EditionChange:
-        """Commit the current parts as edition `number`. Raise OurError if they are incomplete."""
+    def commit(self, number: int) -> SnapshotDelta:
+        """
+        Commit the current parts as edition `number`. Raise InternalError if they are incomplete.
+        """
         changed, self._changed = self._changed, set()
-        if CONFIG not in self._parts or VERDICTS not in self._parts:
-            raise OurError(
+        if CONFIG not in self._parts or HEALTH not in self._parts:
+            raise InternalError(
                 f"internal error: a worker process was told to apply config {number} before it "
                 "had received all of it"
             )
         self.number = number
-        return EditionChange(
+        return SnapshotDelta(
             number=number,
-            plans=self._parts[CONFIG] if CONFIG in changed else None,
-            upstreams=self._join_upstreams(changed),
-            verdicts=self._parts[VERDICTS] if VERDICTS in changed else None,
-            material=self._join_material(changed),
+            config=self._parts[CONFIG] if CONFIG in changed else None,
+            upstreams=self._collect_upstreams(changed),
+            health=self._parts[HEALTH] if HEALTH in changed else None,
+            tls_material=self._collect_tls_material(changed),
             ejections=self._parts.get(EJECTIONS, {}) if EJECTIONS in changed else None,
-            sources=self._named_by_digest(PLUGIN) if CONFIG in changed else None,
+            sources=self._parts_by_digest(PLUGIN) if CONFIG in changed else None,
             blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
             purges=self._parts.get(PURGES, []) if PURGES in changed else None,
         )
 
-    def load(self, edition: Edition) -> EditionChange:
+    def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:
         """Load and commit a whole edition, as at worker startup. Only changed parts are decoded."""
-        for name in self._parts.keys() - edition.parts.keys():
+        for name in self._parts.keys() - snapshot.parts.keys():
             self.drop(name)
-        for name, body in edition.parts.items():
+        for name, body in snapshot.parts.items():
             if self.digests.get(name) != digest(body):
                 self.put(name, body)
-        return self.commit(edition.number)
+        return self.commit(snapshot.number)
 
-    def _join_material(self, changed: Iterable[str]) -> dict[str, bytes] | None:
+    def _collect_tls_material(self, changed: Iterable[str]) -> dict[str, bytes] | None:
         if not any(name.startswith(TLS) for name in changed):
             return None
-        return self._named_by_digest(TLS)
+        return self._parts_by_digest(TLS)
 
-    def _named_by_digest(self, prefix: str) -> dict[str, bytes]:
+    def _parts_by_digest(self, prefix: str) -> dict[str, bytes]:
         return {
             name.removeprefix(prefix): body
             for name, body in self._parts.items()
             if name.startswith(prefix)
         }
 
-    def _join_upstreams(self, changed: Iterable[str]) -> dict[str, tuple[Endpoint, ...]] | None:
+    def _collect_upstreams(self, changed: Iterable[str]) -> dict[str, tuple[Endpoint, ...]] | None:
         touched = {name.split("/")[1] for name in changed if name.startswith(UPSTREAM)}
         if not touched:
             return None

@@ -14,17 +14,17 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_net
 from typing import Final
 
 from lb.model import HTTPS
-from lb.net.ip import client_ip
+from lb.net.ip import parse_client_ip
 
 Ip = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 UNIX: Final = "unix"  # Stands for Unix sockets in a list of networks.
-REMEMBERED: Final = 32_768
+CACHE_SIZE: Final = 32_768
 
 # Local, link-local and multicast addresses, whose services often trust any client, and cloud
 # metadata services.
-NEAR: Final[tuple[Network, ...]] = tuple(
+RESTRICTED_NETWORKS: Final[tuple[Network, ...]] = tuple(
     ip_network(each)
     for each in (
         "0.0.0.0/8",
@@ -54,29 +54,32 @@ _EMBEDDED: Final = tuple(
 )
 
 
-def ip_of(endpoint: str) -> Ip | None:
+def endpoint_ip(endpoint: str) -> Ip | None:
     """Return an endpoint's IP address, or None for a Unix socket."""
     if endpoint.startswith("unix:"):
         return None
-    return client_ip(endpoint.removeprefix(HTTPS).rpartition(":")[0].strip("[]"))
+    return parse_client_ip(endpoint.removeprefix(HTTPS).rpartition(":")[0].strip("[]"))
 
 
-@lru_cache(maxsize=REMEMBERED)
-def is_within(endpoint: str, networks: tuple[str, ...]) -> bool:
-    """Whether an endpoint is in one of `networks`, or outside of `NEAR` if that is empty."""
-    ip = ip_of(endpoint)
+@lru_cache(maxsize=CACHE_SIZE)
+def is_endpoint_allowed(endpoint: str, networks: tuple[str, ...]) -> bool:
+    """
+    Whether an endpoint is in one of `networks`, or outside of `RESTRICTED_NETWORKS` if that is
+    empty.
+    """
+    ip = endpoint_ip(endpoint)
     if ip is None:
         return UNIX in networks
     if networks:
-        return _is_in(ip, (ip_network(each) for each in networks if each != UNIX))
-    return not any(_is_in(each, NEAR) for each in (ip, *_inner(ip)))
+        return _is_in_networks(ip, (ip_network(each) for each in networks if each != UNIX))
+    return not any(_is_in_networks(each, RESTRICTED_NETWORKS) for each in (ip, *_embedded_ipv4(ip)))
 
 
-def _is_in(ip: Ip, networks: Iterable[Network]) -> bool:
+def _is_in_networks(ip: Ip, networks: Iterable[Network]) -> bool:
     return any(ip.version == each.version and ip in each for each in networks)
 
 
-def _inner(ip: Ip) -> Iterator[IPv4Address]:
+def _embedded_ipv4(ip: Ip) -> Iterator[IPv4Address]:
     """Yield the IPv4 addresses that gateways or tunnels may translate an IPv6 address to."""
     if isinstance(ip, IPv4Address):
         return

@@ -12,17 +12,17 @@ from collections.abc import Container, Iterator, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from lb.ipc.dial_policy import is_within
+from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.model import HTTPS, State, endpoint_id
 
 if TYPE_CHECKING:
     from lb.config import schema
     from lb.registry import BackendEntry, UpstreamEntry
-    from lb.registry.values import Said
+    from lb.registry.values import FileBackend
 
 SRV: Final = "srv://"  # The prefix of a service that is discovered through DNS SRV records.
 KUBERNETES: Final = "kubernetes://"  # The prefix of a Kubernetes service.
-ADDRESSES_REMEMBERED = 32_768
+ADDRESS_CACHE_SIZE = 32_768
 
 Resolved = Mapping[str, tuple[str, ...]]  # Endpoint addresses, by backend address.
 Weights = Mapping[str, Mapping[str, float]]  # Relative endpoint weights, by backend address.
@@ -38,12 +38,12 @@ class BackendRow(NamedTuple):
     weight: int
     state: str
     backup: bool
-    by_file: bool = True  # A config file specifies this address.
+    from_file: bool = True  # A config file specifies this address.
     networks: tuple[str, ...] | None = None  # Allowed networks of endpoints; None allows all.
 
 
-@lru_cache(maxsize=ADDRESSES_REMEMBERED)
-def is_name(address: str) -> bool:
+@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
+def needs_resolving(address: str) -> bool:
     """Whether a backend's address must be resolved before connecting."""
     if address.startswith((SRV, KUBERNETES)):
         return True
@@ -57,52 +57,54 @@ def is_name(address: str) -> bool:
 
 def endpoints_of(address: str, resolved: Resolved) -> tuple[str, ...]:
     """Return a backend's endpoint addresses. An unresolved name has none."""
-    return resolved.get(address, ()) if is_name(address) else (address,)
+    return resolved.get(address, ()) if needs_resolving(address) else (address,)
 
 
-def dialled(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
+def allowed_endpoints(
+    row: BackendRow, resolved: Resolved, admins: Container[str]
+) -> tuple[str, ...]:
     """Return the endpoints of a backend that Accord is allowed to connect to."""
-    found = endpoints_of(row.address, resolved)
-    if row.by_file:
-        return found
+    endpoints = endpoints_of(row.address, resolved)
+    if row.from_file:
+        return endpoints
     return tuple(
         each
-        for each in found
-        if each not in admins and (row.networks is None or is_within(each, row.networks))
+        for each in endpoints
+        if each not in admins and (row.networks is None or is_endpoint_allowed(each, row.networks))
     )
 
 
-class Barred(NamedTuple):
+class DeniedEndpoints(NamedTuple):
     """Why some of a backend's endpoints are not used, and whether that applies to all of them."""
 
-    why: str
+    reason: str
     all: bool
 
 
-NONE_BARRED: Final = Barred("", all=False)
+NONE_DENIED: Final = DeniedEndpoints("", all=False)
 
 
-def barred(
+def denied_endpoints(
     entry: UpstreamEntry | None, backend: BackendEntry, resolved: Resolved, admins: Container[str]
-) -> Barred:
+) -> DeniedEndpoints:
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
-    said = entry.view.said.get(backend.key) if entry is not None and entry.view else None
-    row = row_of(backend.key, backend, said)
-    found = endpoints_of(row.address, resolved)
-    left = dialled(row, resolved, admins)
-    if left == found:
-        return NONE_BARRED
-    one = next(each for each in found if each not in left)
-    why = "outside the networks allowed for the token that registered it"
+    declared = entry.view.said.get(backend.key) if entry is not None and entry.view else None
+    row = make_backend_row(backend.key, backend, declared)
+    endpoints = endpoints_of(row.address, resolved)
+    allowed = allowed_endpoints(row, resolved, admins)
+    if allowed == endpoints:
+        return NONE_DENIED
+    one = next(each for each in endpoints if each not in allowed)
+    reason = "outside the networks allowed for the token that registered it"
     if one in admins:
-        why = "an admin API address, which is allowed as a backend only in a config file"
-    return Barred(f"not used: {one} is {why}", all=not left)
+        reason = "an admin API address, which is allowed as a backend only in a config file"
+    return DeniedEndpoints(f"not used: {one} is {reason}", all=not allowed)
 
 
-@lru_cache(maxsize=ADDRESSES_REMEMBERED)
-def found_by(address: str) -> str:
+@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
+def backend_hostname(address: str) -> str:
     """Return the host name of a backend's endpoints, or "" for a literal address."""
-    if not is_name(address):
+    if not needs_resolving(address):
         return ""
     if address.startswith(SRV):  # `_http._tcp.app.example` gives app.example.
         return _SERVICE.sub("", address.removeprefix(SRV), count=1)
@@ -115,32 +117,35 @@ def found_by(address: str) -> str:
 
 def endpoint_ids_of(address: str, resolved: Resolved) -> list[str]:
     """Return the IDs of a backend's endpoints, which key health statuses and ejections."""
-    host = found_by(address)
+    host = backend_hostname(address)
     return [endpoint_id(each, host) for each in endpoints_of(address, resolved)]
 
 
-def row_of(key: str, backend: BackendEntry, said: Said | None) -> BackendRow:
-    """Build the row of a registry backend. `said` is its last-applied config, if any."""
-    by_file = said is not None and said.address == backend.address
-    terms = by_file, backend.networks
-    return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *terms)
+def make_backend_row(key: str, backend: BackendEntry, declared: FileBackend | None) -> BackendRow:
+    """Build the row of a registry backend. `declared` is its last-applied config, if any."""
+    from_file = declared is not None and declared.address == backend.address
+    policy = from_file, backend.networks
+    return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 
-def backends_of(
+def backend_rows(
     name: str, upstream: schema.Upstream, entry: UpstreamEntry | None
 ) -> list[BackendRow]:
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     if entry is not None:
-        said = {} if entry.view is None else entry.view.said
-        return [row_of(key, backend, said.get(key)) for key, backend in entry.backends.items()]
+        declared = {} if entry.view is None else entry.view.said
+        return [
+            make_backend_row(key, backend, declared.get(key))
+            for key, backend in entry.backends.items()
+        ]
     return [
         BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup)
         for b in upstream.backends or ()
     ]
 
 
-def addresses_of(upstream: schema.Upstream, entry: UpstreamEntry | None) -> Iterator[str]:
-    """Yield only the addresses of `backends_of`. This is cheaper, and runs after every write."""
+def backend_addresses(upstream: schema.Upstream, entry: UpstreamEntry | None) -> Iterator[str]:
+    """Yield only the addresses of `backend_rows`. This is cheaper, and runs after every write."""
     if entry is not None:
         return (backend.address for backend in entry.backends.values())
     return (backend.address for backend in upstream.backends or ())

@@ -30,42 +30,40 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final
 
-from lb.support.linux import memory_file, seal
+from lb.support.linux import create_memfd, seal_memfd
 
-PLACES_MAX: Final = 262_144  # 4 MiB. Pages use no memory until they are written.
-KNOWN_MAX: Final = 8_192  # Keys per table whose slot a worker caches.
-KNOWN_BYTES_MAX: Final = 64  # Longer keys are not cached, because clients control key length.
+SLOTS_MAX: Final = 262_144  # 4 MiB. Pages use no memory until they are written.
+CACHED_KEYS_MAX: Final = 8_192  # Keys per table whose slot a worker caches.
+CACHED_KEY_BYTES_MAX: Final = 64  # Longer keys are not cached, because clients control key length.
 NUMBER_MAX: Final = sys.float_info.max / 2  # The product with any tag is still finite.
 
 FORMAT: Final = 1
 MAGIC: Final = b"LBTABL\0" + bytes([FORMAT])
 SALT_BYTES: Final = 32
 _HEADER: Final = Struct("=8sQ32s")
-_PLACE: Final = Struct("@dd")
+_SLOT: Final = Struct("@dd")
 _BUCKET: Final = Struct("@16d")
 _DIGEST: Final = Struct("=QQ")
-_FIRST: Final = 64  # The offset of the first slot.
-_IN_BUCKET: Final = 8
+_SLOTS_OFFSET: Final = 64  # The offset of the first slot.
+_BUCKET_SLOTS: Final = 8
 
-_Known = tuple[float, int, slice]  # A key's tag, its slot's offset, and its slot as a slice.
+_CachedSlot = tuple[float, int, slice]  # A key's tag, its slot's offset, and its slot as a slice.
 
 
-def create(places: int = PLACES_MAX) -> int:
+def create_table_memory(slots: int = SLOTS_MAX) -> int:
     """
     Create the shared memory with a new salt. Return its file descriptor, which the caller owns.
 
-    `places` is the number of slots. It must be a power of two, and at least eight.
+    `slots` is the number of slots. It must be a power of two, and at least eight.
     """
-    assert places >= _IN_BUCKET, "internal error: a shared memory table has no buckets"
-    assert places & (places - 1) == 0, (
-        "internal error: the shared table's size is not a power of two"
-    )
-    descriptor = memory_file("lb-tables")
-    os.ftruncate(descriptor, _FIRST + places * _PLACE.size)
+    assert slots >= _BUCKET_SLOTS, "internal error: a shared memory table has no buckets"
+    assert slots & (slots - 1) == 0, "internal error: the shared table's size is not a power of two"
+    fd = create_memfd("lb-tables")
+    os.ftruncate(fd, _SLOTS_OFFSET + slots * _SLOT.size)
     # Without the seal, truncating the file would kill workers with SIGBUS.
-    seal(descriptor)
-    os.write(descriptor, _HEADER.pack(MAGIC, places, os.urandom(SALT_BYTES)))
-    return descriptor
+    seal_memfd(fd)
+    os.write(fd, _HEADER.pack(MAGIC, slots, os.urandom(SALT_BYTES)))
+    return fd
 
 
 class SharedTables:
@@ -81,17 +79,17 @@ class SharedTables:
         mapped = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self._view = memoryview(mapped)
         size = len(self._view)
-        if size < _FIRST:
+        if size < _SLOTS_OFFSET:
             raise ValueError(
                 "internal error: the memory that workers share for plugin tables is too short to "
                 "hold a table"
             )
-        magic, places, self._salt = _HEADER.unpack_from(self._view)
-        if magic != MAGIC or size != _FIRST + places * _PLACE.size or places & (places - 1):
+        magic, slots, self._salt = _HEADER.unpack_from(self._view)
+        if magic != MAGIC or size != _SLOTS_OFFSET + slots * _SLOT.size or slots & (slots - 1):
             raise ValueError(
                 "the plugin table in the workers' shared memory has an unsupported format"
             )
-        self._buckets = places // _IN_BUCKET
+        self._buckets = slots // _BUCKET_SLOTS
 
     def close(self) -> None:
         """Release the memory. No table may be used afterwards."""
@@ -100,83 +98,83 @@ class SharedTables:
     def table(self, name: str) -> SharedTable:
         """Return the table with this name, which is the same in all workers."""
         person = blake2b(name.encode(), digest_size=blake2b.PERSON_SIZE).digest()
-        keyed = blake2b(digest_size=_DIGEST.size, key=self._salt, person=person)
-        return SharedTable(self._view, self._buckets, keyed)
+        hasher = blake2b(digest_size=_DIGEST.size, key=self._salt, person=person)
+        return SharedTable(self._view, self._buckets, hasher)
 
 
 class SharedTable:
     """An implementation of `lb.plugin.Table`. A value of zero is the same as no entry."""
 
-    __slots__ = ("_keyed", "_known", "_mask", "_view")
+    __slots__ = ("_hasher", "_mask", "_slot_cache", "_view")
 
-    def __init__(self, view: memoryview, buckets: int, keyed: blake2b) -> None:
+    def __init__(self, view: memoryview, buckets: int, hasher: blake2b) -> None:
         self._view = view
         self._mask = buckets - 1
-        self._keyed = keyed
-        self._known: dict[bytes, _Known] = {}
+        self._hasher = hasher
+        self._slot_cache: dict[bytes, _CachedSlot] = {}
 
     def get(self, key: bytes) -> float:
         """Return the value for `key`, or 0.0 if there is none."""
-        known = self._known.get(key)
-        if known is not None:
-            tag, at, _ = known
-            check, number = _read(self._view, at)
+        cached = self._slot_cache.get(key)
+        if cached is not None:
+            tag, offset, _ = cached
+            check, number = _read(self._view, offset)
             if check == number * tag and number:
                 return number  # type: ignore[no-any-return]
-        tag, first = self._digest(key)
-        at, number = self._find(tag, first)
-        if at >= 0:
-            self._remember(key, tag, at)
+        tag, bucket = self._digest(key)
+        offset, number = self._find(tag, bucket)
+        if offset >= 0:
+            self._cache_slot(key, tag, offset)
         return number
 
     def put(self, key: bytes, value: float) -> None:
         """Store a value. NaN and values whose magnitude reaches `NUMBER_MAX` are ignored."""
         if not -NUMBER_MAX < value < NUMBER_MAX:
             return
-        known = self._known.get(key)
-        if known is not None:
-            tag, at, place = known
-            check, number = _read(self._view, at)
+        cached = self._slot_cache.get(key)
+        if cached is not None:
+            tag, offset, slot = cached
+            check, number = _read(self._view, offset)
             if check == number * tag and number:
-                self._view[place] = _write(value * tag, value)
+                self._view[slot] = _write(value * tag, value)
                 return
-        tag, first = self._digest(key)
-        at, _ = self._find(tag, first)
-        if at < 0:
-            at = self._smallest(first)
-        place = self._remember(key, tag, at)
-        self._view[place] = _write(value * tag, value)
+        tag, bucket = self._digest(key)
+        offset, _ = self._find(tag, bucket)
+        if offset < 0:
+            offset = self._victim_slot(bucket)
+        slot = self._cache_slot(key, tag, offset)
+        self._view[slot] = _write(value * tag, value)
 
     def _digest(self, key: bytes) -> tuple[float, int]:
         """Return a key's tag and the offset of its bucket."""
-        keyed = self._keyed.copy()
-        keyed.update(key)
-        low, high = _DIGEST.unpack(keyed.digest())
-        return 1.0 + (high >> 12) / 2.0**52, _FIRST + (low & self._mask) * _BUCKET.size
+        hasher = self._hasher.copy()
+        hasher.update(key)
+        low, high = _DIGEST.unpack(hasher.digest())
+        return 1.0 + (high >> 12) / 2.0**52, _SLOTS_OFFSET + (low & self._mask) * _BUCKET.size
 
-    def _find(self, tag: float, first: int) -> tuple[int, float]:
+    def _find(self, tag: float, bucket: int) -> tuple[int, float]:
         """Return the offset of a key's slot and its value, or (-1, 0.0) if it is absent."""
-        found = _BUCKET.unpack_from(self._view, first)
-        for index in range(0, 2 * _IN_BUCKET, 2):
+        found = _BUCKET.unpack_from(self._view, bucket)
+        for index in range(0, 2 * _BUCKET_SLOTS, 2):
             number = found[index + 1]
             if found[index] == number * tag and number:
-                return first + index * 8, number
+                return bucket + index * 8, number
         return -1, 0.0
 
-    def _smallest(self, first: int) -> int:
+    def _victim_slot(self, bucket: int) -> int:
         """Return the offset of an unused slot in a bucket, or else that of the smallest value."""
-        numbers = _BUCKET.unpack_from(self._view, first)[1::2]
-        leaves = 0.0 if 0.0 in numbers else min(numbers)
-        return first + numbers.index(leaves) * _PLACE.size
+        numbers = _BUCKET.unpack_from(self._view, bucket)[1::2]
+        victim = 0.0 if 0.0 in numbers else min(numbers)
+        return bucket + numbers.index(victim) * _SLOT.size
 
-    def _remember(self, key: bytes, tag: float, at: int) -> slice:
-        place = slice(at, at + _PLACE.size)
-        if len(key) <= KNOWN_BYTES_MAX:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            self._known[key] = (tag, at, place)
-        return place
+    def _cache_slot(self, key: bytes, tag: float, offset: int) -> slice:
+        slot = slice(offset, offset + _SLOT.size)
+        if len(key) <= CACHED_KEY_BYTES_MAX:
+            if len(self._slot_cache) >= CACHED_KEYS_MAX:
+                self._slot_cache.clear()
+            self._slot_cache[key] = (tag, offset, slot)
+        return slot
 
 
-_read = _PLACE.unpack_from
-_write = _PLACE.pack
+_read = _SLOT.unpack_from
+_write = _SLOT.pack

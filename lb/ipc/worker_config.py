@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from lb import model
-from lb.http.static_paths import name_below
+from lb.http.static_paths import resolve_file_name
 from lb.model import WorkerConfig
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # Replaces the digest of a CA bundle that could not be read. No certificate is then trusted.
 UNREADABLE: Final = "unreadable"
 
-_PLAIN: Final = frozenset({str, int, float, bool, type(None)})
+_SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Certificates:
     thumbprint: str = ""
     out_of_date: frozenset[tuple[str, ...]] = frozenset()
 
-    def authorities(self, name: str | None) -> str:
+    def ca_digest(self, name: str | None) -> str:
         """
         Return the digest of a CA file, `UNREADABLE` if it is not loaded, or "" without a name.
         """
@@ -59,7 +59,7 @@ class Certificates:
 NO_CERTIFICATES = Certificates()
 
 
-def plan(
+def build_worker_config(
     config: schema.Config,
     node: str,
     via: str,
@@ -73,11 +73,11 @@ def plan(
         node=node,
         via=via,
         listeners=tuple(
-            _plan_listener(name, each, certificates) for name, each in config.listener.items()
+            _build_listener(name, each, certificates) for name, each in config.listener.items()
         ),
         routes=tuple(
-            _share_out(
-                _plan_route(name, each, path, config.node),
+            _apply_split(
+                _build_route(name, each, path, config.node),
                 (splits or {}).get(name),
                 config,
             )
@@ -85,13 +85,13 @@ def plan(
             for path in each.paths()  # Workers get one Route per path, all with the same name.
         ),
         upstreams=tuple(
-            _plan_upstream(name, each, certificates) for name, each in config.upstream.items()
+            _build_upstream(name, each, certificates) for name, each in config.upstream.items()
         ),
         access_log=_to_model(config.access_log),
-        plugins=_plan_uses("plugins", config.plugins.use),
-        code=tuple(_plan_code(name, each) for name, each in config.plugins.code.items()),
+        plugins=_build_plugin_uses("plugins", config.plugins.use),
+        code=tuple(_build_plugin_code(name, each) for name, each in config.plugins.code.items()),
         instances=instances,
-        acme_hosts=tuple(ordered_names(config)),
+        acme_hosts=tuple(acme_cert_paths(config)),
         acme_thumbprint=certificates.thumbprint,
         isolated=isolated,
         private=tuple(config.node.private),
@@ -102,13 +102,15 @@ def plan(
     )
 
 
-def ordered_names(config: schema.Config) -> dict[str, tuple[str, str]]:
+def acme_cert_paths(config: schema.Config) -> dict[str, tuple[str, str]]:
     """Map each ACME host name to the paths of its certificate and key."""
     pairs = (pair for listener in config.listener.values() for pair in listener.tls if pair.acme)
-    return dict(chain.from_iterable(zip(each.acme, each.files(), strict=True) for each in pairs))
+    return dict(
+        chain.from_iterable(zip(each.acme, each.file_pairs(), strict=True) for each in pairs)
+    )
 
 
-def sources_of(config: schema.Config) -> dict[str, bytes]:
+def sources_by_digest(config: schema.Config) -> dict[str, bytes]:
     """Return error pages and plugin sources by digest, except those of installed packages."""
     code = config.plugins.code.values()
     found = {each["digest"]: each["source"].encode() for each in code if "source" in each}
@@ -117,77 +119,85 @@ def sources_of(config: schema.Config) -> dict[str, bytes]:
     return found
 
 
-def _plan_uses(place: str, uses: Iterable[schema.Use]) -> tuple[model.PluginUse, ...]:
-    """Convert plugin uses. `place` and the plugin name identify a use; repeats get `#2`, `#3`..."""
+def _build_plugin_uses(
+    config_path: str, uses: Iterable[schema.PluginEntry]
+) -> tuple[model.PluginUse, ...]:
+    """
+    Convert plugin uses. `config_path` and the plugin name identify a use; repeats get `#2`, `#3`...
+    """
     found = []
     seen: Counter[str] = Counter()
     for use in uses:
         seen[use.use] += 1
-        again = f"#{seen[use.use]}" if seen[use.use] > 1 else ""
+        suffix = f"#{seen[use.use]}" if seen[use.use] > 1 else ""
         settings = orjson.dumps(use.values or {}).decode()
-        found.append(model.PluginUse(use.use, f"{place}{again}", use.on_error, settings))
+        found.append(model.PluginUse(use.use, f"{config_path}{suffix}", use.on_error, settings))
     return tuple(found)
 
 
-def _plan_code(name: str, code: Mapping[str, str]) -> model.PluginCode:
+def _build_plugin_code(name: str, code: Mapping[str, str]) -> model.PluginCode:
     stem, entry = code.get("stem", ""), code.get("entry", "")
     return model.PluginCode(name, code["digest"], code["file"], stem, entry)
 
 
-def _to_model(section: Any, **own: Any) -> Any:
+def _to_model(section: Any, **values: Any) -> Any:
     """
     Convert a config section to the `lb.model` class with the same name.
 
-    Each field is copied from the key with the same name, unless `own` overrides it.
+    Each field is copied from the key with the same name, unless `values` overrides it.
     """
     kind = getattr(model, type(section).__name__)
     for name in kind.__slots__:
-        if name not in own:
+        if name not in values:
             value = getattr(section, name)
-            if type(value) not in _PLAIN:
+            if type(value) not in _SCALAR_TYPES:
                 value = tuple(value) if isinstance(value, list) else _to_model(value)
-            own[name] = value
-    return kind(**own)
+            values[name] = value
+    return kind(**values)
 
 
-def _plan_listener(
+def _build_listener(
     name: str, listener: schema.Listener, certificates: Certificates
 ) -> model.Listener:
-    planned: model.Listener = _to_model(
+    result: model.Listener = _to_model(
         listener,
         name=name,
         addresses=tuple(listener.address),
-        tls=_plan_tls(listener, certificates),
-        plugins=_plan_uses(f"listener.{name}", listener.plugins),
+        tls=_build_listener_tls(listener, certificates),
+        plugins=_build_plugin_uses(f"listener.{name}", listener.plugins),
         error_pages=tuple((int(code), page["digest"]) for code, page in listener.pages.items()),
     )
-    return planned
+    return result
 
 
-def _plan_tls(listener: schema.Listener, certificates: Certificates) -> model.ListenerTls | None:
+def _build_listener_tls(
+    listener: schema.Listener, certificates: Certificates
+) -> model.ListenerTls | None:
     if not listener.tls:
         return None
-    pairs, bad = certificates.pairs, certificates.out_of_date
-    shown = [files for each in listener.tls for files in each.files() if files in pairs]
+    pairs, outdated = certificates.pairs, certificates.out_of_date
+    served = [files for each in listener.tls for files in each.file_pairs() if files in pairs]
     # Clients reject out-of-date certificates, so omit one if valid ones cover all of its names.
-    covered = {name for files in shown if files not in bad for name in pairs[files].names}
-    shown = [
-        files for files in shown if files not in bad or not covered.issuperset(pairs[files].names)
+    covered = {name for files in served if files not in outdated for name in pairs[files].names}
+    served = [
+        files
+        for files in served
+        if files not in outdated or not covered.issuperset(pairs[files].names)
     ]
     return model.ListenerTls(
-        certificates=tuple(pairs[pair] for pair in shown),
+        certificates=tuple(pairs[pair] for pair in served),
         minimum=listener.tls_min,
         client_auth=listener.client_auth,
-        client_ca=certificates.authorities(listener.client_ca),
+        client_ca=certificates.ca_digest(listener.client_ca),
     )
 
 
-def _plan_files(route: schema.Route, node: schema.Node) -> model.Files | None:
+def _build_static_files(route: schema.Route, node: schema.Node) -> model.Files | None:
     if route.files is None:
         return None
     return model.Files(
         route.files,
-        (name_below(route.fallback.encode(), "") or "") if route.fallback else "",
+        (resolve_file_name(route.fallback.encode(), "") or "") if route.fallback else "",
         route.cache_control or "",
         tuple(route.types.items()),
         route.external_symlinks,
@@ -196,9 +206,11 @@ def _plan_files(route: schema.Route, node: schema.Node) -> model.Files | None:
     )
 
 
-def _plan_route(name: str, route: schema.Route, path: str | None, node: schema.Node) -> model.Route:
+def _build_route(
+    name: str, route: schema.Route, path: str | None, node: schema.Node
+) -> model.Route:
     target = route.upstream
-    planned: model.Route = _to_model(
+    result: model.Route = _to_model(
         route,
         name=name,
         path=path,
@@ -206,45 +218,45 @@ def _plan_route(name: str, route: schema.Route, path: str | None, node: schema.N
         upstream=target if isinstance(target, str) else None,
         split=tuple(target.items()) if isinstance(target, dict) else (),
         upgrade=tuple(token.lower() for token in route.upgrade),
-        plugins=_plan_uses(f"route.{name}", route.plugins),
-        files=_plan_files(route, node),
+        plugins=_build_plugin_uses(f"route.{name}", route.plugins),
+        files=_build_static_files(route, node),
     )
-    return planned
+    return result
 
 
-def _share_out(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
+def _apply_split(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
     """Apply a runtime traffic split, unless it refers to an upstream that is not in this config."""
     if split is None or route.respond or not all(n in config.upstream for n, _ in split.shares):
         return route
     return replace(route, upstream=None, split=split.shares)
 
 
-def is_checked(health: schema.Health | None) -> bool:
+def has_health_check(health: schema.Health | None) -> bool:
     """Whether an active health check is configured, with a path or `type = "tcp"`."""
     return health is not None and health.active
 
 
-def outlier_of(upstream: schema.Upstream) -> model.Outlier:
+def outlier_settings(upstream: schema.Upstream) -> model.Outlier:
     """Return an upstream's outlier detection settings."""
     rule: model.Outlier = _to_model(upstream.outlier)
     return rule
 
 
-def _plan_upstream(
+def _build_upstream(
     name: str, upstream: schema.Upstream, certificates: Certificates
 ) -> model.Upstream:
     tls, buffer = upstream.tls, upstream.buffer
     pair = certificates.pairs.get((tls.cert, tls.key))
-    planned: model.Upstream = _to_model(
+    result: model.Upstream = _to_model(
         upstream,
         name=name,
-        checked=is_checked(upstream.health),
+        checked=has_health_check(upstream.health),
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,
             name=tls.server_name,
-            ca=certificates.authorities(tls.ca),
+            ca=certificates.ca_digest(tls.ca),
             certificate="" if pair is None else pair.digest,
         ),
     )
-    return planned
+    return result

@@ -14,139 +14,144 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-Guest = TypeVar("Guest", bound=Hashable)
+EntryT = TypeVar("EntryT", bound=Hashable)
 
 
-class Crowd(Generic[Guest]):
+class FairQueue(Generic[EntryT]):
     """Entries grouped by network, in arrival order within each network."""
 
     def __init__(self) -> None:
-        self._guests: dict[str, dict[Guest, None]] = {}
+        self._entries: dict[str, dict[EntryT, None]] = {}
         # Networks by entry count. The maximum changes by at most one per operation.
         self._by_count: dict[int, dict[str, None]] = {}
-        self._most = 0
+        self._max_count = 0
 
     def __bool__(self) -> bool:
-        return bool(self._guests)
+        return bool(self._entries)
 
     @property
-    def most(self) -> int:
+    def max_count(self) -> int:
         """The largest number of entries that any network has, or 0 if there are none."""
-        return self._most
+        return self._max_count
 
-    def add(self, guest: Guest, network: str) -> None:
-        guests = self._guests.setdefault(network, {})
-        guests[guest] = None
-        self._recount(network, len(guests) - 1, len(guests))
+    def add(self, entry: EntryT, network: str) -> None:
+        entries = self._entries.setdefault(network, {})
+        entries[entry] = None
+        self._update_count(network, len(entries) - 1, len(entries))
 
-    def remove(self, guest: Guest, network: str) -> None:
-        guests = self._guests[network]
-        del guests[guest]
-        self._recount(network, len(guests) + 1, len(guests))
-        if not guests:
-            del self._guests[network]
+    def remove(self, entry: EntryT, network: str) -> None:
+        entries = self._entries[network]
+        del entries[entry]
+        self._update_count(network, len(entries) + 1, len(entries))
+        if not entries:
+            del self._entries[network]
 
-    def first_to_go(self) -> Guest:
+    def eviction_candidate(self) -> EntryT:
         """Return the next entry to evict: the oldest one of the network with the most entries."""
-        network = next(iter(self._by_count[self._most]))
-        return next(iter(self._guests[network]))
+        network = next(iter(self._by_count[self._max_count]))
+        return next(iter(self._entries[network]))
 
-    def pop(self) -> Guest:
+    def pop(self) -> EntryT:
         """Remove and return the next entry to evict."""
-        guest = self.first_to_go()
-        self.remove(guest, next(iter(self._by_count[self._most])))
-        return guest
+        entry = self.eviction_candidate()
+        self.remove(entry, next(iter(self._by_count[self._max_count])))
+        return entry
 
-    def next_in_turn(self) -> Guest:
+    def next_round_robin(self) -> EntryT:
         """
         Return the oldest entry of the next network in round-robin order, and advance the turn.
         """
-        network, guests = next(iter(self._guests.items()))
-        self._guests[network] = self._guests.pop(network)
-        return next(iter(guests))
+        network, entries = next(iter(self._entries.items()))
+        self._entries[network] = self._entries.pop(network)
+        return next(iter(entries))
 
-    def _recount(self, network: str, before: int, after: int) -> None:
+    def _update_count(self, network: str, before: int, after: int) -> None:
         if before:
             del self._by_count[before][network]
             if not self._by_count[before]:
                 del self._by_count[before]
         if after:
             self._by_count.setdefault(after, {})[network] = None
-        if after > self._most or self._most not in self._by_count:
-            self._most = after
+        if after > self._max_count or self._max_count not in self._by_count:
+            self._max_count = after
 
 
-class Admission(Generic[Guest]):
+class AdmissionQueue(Generic[EntryT]):
     """Admits up to `most` entries. A `known` entry is from a client that has authenticated."""
 
-    def __init__(self, most: int) -> None:
-        self.most: Final = most
-        self._crowds: tuple[Crowd[Guest], Crowd[Guest]] = Crowd(), Crowd()  # Unknown, then known.
-        self._places: dict[Guest, tuple[str, bool]] = {}
-        self._busy: set[Guest] = set()
+    def __init__(self, capacity: int) -> None:
+        self.capacity: Final = capacity
+        self._queues: tuple[FairQueue[EntryT], FairQueue[EntryT]] = (
+            FairQueue(),
+            FairQueue(),
+        )  # Unknown, then known.
+        self._entries: dict[EntryT, tuple[str, bool]] = {}
+        self._busy: set[EntryT] = set()
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._entries)
 
-    def enter(self, guest: Guest, network: str, *, known: bool = False) -> Guest | None:
+    def admit(self, entry: EntryT, network: str, *, known: bool = False) -> EntryT | None:
         """Admit an entry. Return the entry that was evicted for it (possibly itself), or None."""
-        self._places[guest] = network, known
-        self._crowds[known].add(guest, network)
-        if len(self._places) <= self.most:
+        self._entries[entry] = network, known
+        self._queues[known].add(entry, network)
+        if len(self._entries) <= self.capacity:
             return None
-        strangers, others = self._crowds  # Not both empty: one holds the new entry.
-        gone = (strangers or others).first_to_go()
-        self.leave(gone)
-        return gone
+        unknown, trusted = self._queues  # Not both empty: one holds the new entry.
+        evicted = (unknown or trusted).eviction_candidate()
+        self.remove(evicted)
+        return evicted
 
-    def leave(self, guest: Guest) -> None:
+    def remove(self, entry: EntryT) -> None:
         """Remove an entry. This does nothing if it is absent."""
-        if guest not in self._places:
+        if entry not in self._entries:
             return
-        network, known = self._places.pop(guest)
-        if guest in self._busy:
-            self._busy.remove(guest)
+        network, known = self._entries.pop(entry)
+        if entry in self._busy:
+            self._busy.remove(entry)
         else:
-            self._crowds[known].remove(guest, network)
+            self._queues[known].remove(entry, network)
 
-    def work(self, guest: Guest) -> None:
+    def mark_busy(self, entry: EntryT) -> None:
         """Mark an entry as authenticated and busy, which protects it from eviction."""
-        if guest in self._places and guest not in self._busy:
-            network, known = self._places[guest]
-            self._crowds[known].remove(guest, network)
-            self._places[guest] = network, True
-            self._busy.add(guest)
+        if entry in self._entries and entry not in self._busy:
+            network, known = self._entries[entry]
+            self._queues[known].remove(entry, network)
+            self._entries[entry] = network, True
+            self._busy.add(entry)
 
-    def rest(self, guest: Guest) -> None:
+    def mark_idle(self, entry: EntryT) -> None:
         """Mark a busy entry as idle. It becomes evictable again, as the newest known entry."""
-        if guest in self._busy:
-            self._busy.remove(guest)
-            self._crowds[True].add(guest, self._places[guest][0])
+        if entry in self._busy:
+            self._busy.remove(entry)
+            self._queues[True].add(entry, self._entries[entry][0])
 
-    def call(self) -> Guest | None:
+    def dequeue(self) -> EntryT | None:
         """Dequeue the next entry, or None: known entries first, and round-robin across networks."""
-        strangers, others = self._crowds
-        if not (others or strangers):
+        unknown, trusted = self._queues
+        if not (trusted or unknown):
             return None
-        guest = (others or strangers).next_in_turn()
-        self.leave(guest)
-        return guest
+        entry = (trusted or unknown).next_round_robin()
+        self.remove(entry)
+        return entry
 
 
-class Acquaintances(Generic[Guest]):
+class TrustedClients(Generic[EntryT]):
     """Remembers up to `most` clients that have authenticated within the last `seconds`."""
 
-    def __init__(self, most: int, seconds: float) -> None:
-        self._most = most
-        self._seconds = seconds
-        self._seen: dict[Guest, float] = {}  # Ordered from oldest to newest.
+    def __init__(self, capacity: int, ttl_s: float) -> None:
+        self._capacity = capacity
+        self._ttl_s = ttl_s
+        self._last_auth: dict[EntryT, float] = {}  # Ordered from oldest to newest.
 
-    def greet(self, guest: Guest, now: float) -> None:
-        """Record a successful authentication at `now`, in seconds on the same clock as `knows`."""
-        self._seen.pop(guest, None)
-        self._seen[guest] = now
-        if len(self._seen) > self._most:
-            del self._seen[next(iter(self._seen))]
+    def record_auth(self, entry: EntryT, now: float) -> None:
+        """
+        Record a successful authentication at `now`, in seconds on the same clock as `is_trusted`.
+        """
+        self._last_auth.pop(entry, None)
+        self._last_auth[entry] = now
+        if len(self._last_auth) > self._capacity:
+            del self._last_auth[next(iter(self._last_auth))]
 
-    def knows(self, guest: Guest, now: float) -> bool:
-        return now - self._seen.get(guest, float("-inf")) < self._seconds
+    def is_trusted(self, entry: EntryT, now: float) -> bool:
+        return now - self._last_auth.get(entry, float("-inf")) < self._ttl_s

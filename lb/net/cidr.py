@@ -7,11 +7,11 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final
 
-from lb.net.ip import UNIX, client_ip, unmapped_network
+from lb.net.ip import UNIX, parse_client_ip, unmap_ipv4_network
 
-CLIENTS_KEPT_MAX: Final = 4096  # Memoised lookups per set.
+CLIENTS_CACHED_MAX: Final = 4096  # Memoised lookups per set.
 # Memoised parsed networks: a large set is rebuilt on every change.
-NETWORKS_KEPT_MAX: Final = 16_384
+NETWORKS_CACHED_MAX: Final = 16_384
 
 
 class Networks:
@@ -22,34 +22,34 @@ class Networks:
     """
 
     def __init__(self, networks: Iterable[str]) -> None:
-        words = set(networks)
-        self._has_unix = "unix" in words  # `_unix` is reserved by the C compiler.
+        entries = set(networks)
+        self._has_unix = "unix" in entries  # `_unix` is reserved by the C compiler.
         # Network prefixes, keyed by IP version and number of host bits. A lookup costs one set test
         # per prefix length, regardless of the number of networks.
-        self._heads: dict[tuple[int, int], set[int]] = {}
-        for word in words - {"unix"}:
-            length, head = _head_of(word)
-            self._heads.setdefault(length, set()).add(head)
-        self._known: dict[str, bool] = {}
+        self._prefixes: dict[tuple[int, int], set[int]] = {}
+        for entry in entries - {"unix"}:
+            length, prefix = _parse_network(entry)
+            self._prefixes.setdefault(length, set()).add(prefix)
+        self._memo: dict[str, bool] = {}
 
     def __bool__(self) -> bool:
         """Return whether the set is non-empty."""
-        return self._has_unix or bool(self._heads)
+        return self._has_unix or bool(self._prefixes)
 
     def __contains__(self, client: str) -> bool:
         """Return whether a client's address is in one of the networks."""
-        known = self._known.get(client)
+        known = self._memo.get(client)
         if known is None:
-            if len(self._known) >= CLIENTS_KEPT_MAX:
-                self._known.clear()
-            known = self._known[client] = self._judge(client)
+            if len(self._memo) >= CLIENTS_CACHED_MAX:
+                self._memo.clear()
+            known = self._memo[client] = self._match_client(client)
         return known
 
-    def _judge(self, client: str) -> bool:
+    def _match_client(self, client: str) -> bool:
         if client.startswith(UNIX):
             return self._has_unix
         try:
-            return self.has_address(client_ip(client))
+            return self.has_address(parse_client_ip(client))
         except ValueError:
             return False
 
@@ -57,14 +57,14 @@ class Networks:
         """Return whether a parsed IP address is in one of the networks."""
         number, family = int(address), address.version
         return any(
-            version == family and number >> free in heads
-            for (version, free), heads in self._heads.items()
+            version == family and number >> host_bits in prefixes
+            for (version, host_bits), prefixes in self._prefixes.items()
         )
 
 
-@lru_cache(maxsize=NETWORKS_KEPT_MAX)
-def _head_of(word: str) -> tuple[tuple[int, int], int]:
+@lru_cache(maxsize=NETWORKS_CACHED_MAX)
+def _parse_network(entry: str) -> tuple[tuple[int, int], int]:
     """Parse a network into ((IP version, number of host bits), prefix as an integer)."""
-    network = unmapped_network(ip_network(word, strict=False))
-    free = network.max_prefixlen - network.prefixlen
-    return (network.version, free), int(network.network_address) >> free
+    network = unmap_ipv4_network(ip_network(entry, strict=False))
+    host_bits = network.max_prefixlen - network.prefixlen
+    return (network.version, host_bits), int(network.network_address) >> host_bits

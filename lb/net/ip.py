@@ -15,38 +15,38 @@ _MAPPED: Final = "::ffff:"  # The prefix of an IPv4 peer's address on a dual-sta
 _MAPPED_BITS: Final = 96
 
 
-def unmapped(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+def unmap_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
     """Convert an IPv4-mapped IPv6 address to IPv4. Return other addresses unchanged."""
     inner = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return address if inner is None else inner
 
 
-def unmapped_network(network: IPv4Network | IPv6Network) -> IPv4Network | IPv6Network:
+def unmap_ipv4_network(network: IPv4Network | IPv6Network) -> IPv4Network | IPv6Network:
     """Convert an IPv4-mapped IPv6 network to IPv4. Return other networks unchanged."""
-    first = unmapped(network.network_address)
+    first = unmap_ipv4(network.network_address)
     if first is network.network_address or network.prefixlen < _MAPPED_BITS:
         return network
     return IPv4Network((int(first), network.prefixlen - _MAPPED_BITS))
 
 
-def client_ip(text: str) -> IPv4Address | IPv6Address:
+def parse_client_ip(text: str) -> IPv4Address | IPv6Address:
     """
     Parse an address and drop its zone, which is only meaningful locally. May raise ValueError.
     """
     text = text.partition("%")[0]
-    return unmapped(IPv6Address(text)) if ":" in text else IPv4Address(text)
+    return unmap_ipv4(IPv6Address(text)) if ":" in text else IPv4Address(text)
 
 
-def network_of(address: str) -> str:
+def client_network(address: str) -> str:
     """Return the key that identifies one client: its IPv4 address, or its IPv6 /64 prefix."""
     if ":" not in address or address == UNIX:
         return address
-    ip = client_ip(address)
+    ip = parse_client_ip(address)
     return str(IPv6Address(int(ip) >> 64 << 64) if ip.version == 6 else ip)
 
 
-def of_socket(name: str) -> str:
-    """Canonicalise a socket's peer address. This is a cheaper equivalent of `client_ip`."""
+def normalise_peer_ip(name: str) -> str:
+    """Canonicalise a socket's peer address. This is a cheaper equivalent of `parse_client_ip`."""
     if "%" in name:
         name = name.partition("%")[0]
     return name.removeprefix(_MAPPED) if "." in name else name

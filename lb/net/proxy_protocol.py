@@ -19,24 +19,24 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from lb.net.ip import unmapped
+from lb.net.ip import unmap_ipv4
 
 V1_BYTES_MAX: Final = 107  # The protocol's maximum, including CRLF.
 V2_BYTES_MAX: Final = 4096  # Including TLVs. The fixed part and the addresses take up to 52.
 TLVS_MAX: Final = 128  # Proxies send fewer than ten.
 V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
-V1_WORD: Final = b"PROXY "
+V1_SIGNATURE: Final = b"PROXY "
 UNKNOWN: Final = b"PROXY UNKNOWN\r\n"
 LOCAL: Final = V2_SIGNATURE + b"\x20\x00\x00\x00"
 
 _V2_HEAD = struct.Struct("!12sBBH")
 _V1 = re.compile(rb"PROXY (TCP4|TCP6) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+) ([0-9]{1,5}) ([0-9]{1,5})")
 # family: bytes per address, and of the address block
-_STREAMS: Final = {0x11: (4, 12), 0x21: (16, 36)}
+_TCP_FAMILIES: Final = {0x11: (4, 12), 0x21: (16, 36)}
 # Unspecified and Unix socket: accepted, without addresses.
-_UNTOLD: Final = frozenset({0x00, 0x31})
-_TLV_OF_TLS: Final = 0x20
-_SPOKE_TLS: Final = 0x01  # PP2_CLIENT_SSL, in the first byte of that TLV.
+_ADDRESSLESS_FAMILIES: Final = frozenset({0x00, 0x31})
+_PP2_TYPE_SSL: Final = 0x20
+_PP2_CLIENT_SSL: Final = 0x01  # PP2_CLIENT_SSL, in the first byte of that TLV.
 
 Address = tuple[str, int]
 
@@ -46,7 +46,7 @@ class ProxyHeaderError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
+class ProxyAddresses:
     """A client connection's source and destination. `tls` is true if the proxy terminated TLS."""
 
     source: Address
@@ -56,13 +56,13 @@ class Ends:
 
 @dataclass(frozen=True, slots=True)
 class ProxyHeader:
-    """A parsed header of `size` bytes. `ends` is None if it carries no client address."""
+    """A parsed header of `size` bytes. `addresses` is None if it carries no client address."""
 
-    ends: Ends | None
+    addresses: ProxyAddresses | None
     size: int
 
 
-def read_proxy_header(data: bytes) -> ProxyHeader | None:
+def parse_proxy_header(data: bytes) -> ProxyHeader | None:
     """
     Parse the header at the start of `data`. Return None if it is incomplete.
 
@@ -70,20 +70,20 @@ def read_proxy_header(data: bytes) -> ProxyHeader | None:
         ProxyHeaderError: The data does not start with a valid header.
     """
     if data[:12] == V2_SIGNATURE[: len(data)]:
-        return _read_v2(data) if len(data) >= _V2_HEAD.size else None
-    if data[:6] == V1_WORD[: len(data)]:
-        return _read_v1(data)
+        return _parse_v2(data) if len(data) >= _V2_HEAD.size else None
+    if data[:6] == V1_SIGNATURE[: len(data)]:
+        return _parse_v1(data)
     raise ProxyHeaderError("the connection did not start with a PROXY header")
 
 
-def write_proxy_header(version: str, ends: Ends | None) -> bytes:
+def encode_proxy_header(version: str, peers: ProxyAddresses | None) -> bytes:
     """Serialise a `v1` or `v2` header. Pass None for a connection that has no client."""
-    if ends is None:
+    if peers is None:
         return UNKNOWN if version == "v1" else LOCAL
-    source, target = ip_address(ends.source[0]), ip_address(ends.target[0])
+    source, target = ip_address(peers.source[0]), ip_address(peers.target[0])
     if source.version != target.version:  # The header has one address family for both.
         source, target = _as_ipv6(source), _as_ipv6(target)
-    ports = ends.source[1], ends.target[1]
+    ports = peers.source[1], peers.target[1]
     if version == "v1":
         return b"PROXY TCP%d %b %b %d %d\r\n" % (
             source.version, str(source).encode(), str(target).encode(), *ports
@@ -93,7 +93,7 @@ def write_proxy_header(version: str, ends: Ends | None) -> bytes:
     return _V2_HEAD.pack(V2_SIGNATURE, 0x21, family, len(addresses)) + addresses
 
 
-def _read_v1(data: bytes) -> ProxyHeader | None:
+def _parse_v1(data: bytes) -> ProxyHeader | None:
     end = data.find(b"\r\n", 0, V1_BYTES_MAX)
     if end < 0:
         if len(data) >= V1_BYTES_MAX:
@@ -107,15 +107,15 @@ def _read_v1(data: bytes) -> ProxyHeader | None:
         raise ProxyHeaderError("malformed PROXY line")
     family = 4 if found[1] == b"TCP4" else 6
     return ProxyHeader(
-        Ends(
-            (_address(found[2], family), _port(found[4])),
-            (_address(found[3], family), _port(found[5])),
+        ProxyAddresses(
+            (_parse_address(found[2], family), _parse_port(found[4])),
+            (_parse_address(found[3], family), _parse_port(found[5])),
         ),
         size,
     )
 
 
-def _read_v2(data: bytes) -> ProxyHeader | None:
+def _parse_v2(data: bytes) -> ProxyHeader | None:
     _, kind, family, length = _V2_HEAD.unpack_from(data)
     if kind >> 4 != 2:
         raise ProxyHeaderError(f"unsupported PROXY protocol version {kind >> 4}")
@@ -126,23 +126,23 @@ def _read_v2(data: bytes) -> ProxyHeader | None:
         raise ProxyHeaderError(f"the PROXY header is too large ({size} bytes)")
     if len(data) < size:
         return None
-    if kind & 15 == 0 or family in _UNTOLD:
+    if kind & 15 == 0 or family in _ADDRESSLESS_FAMILIES:
         return ProxyHeader(None, size)
-    if family not in _STREAMS:
+    if family not in _TCP_FAMILIES:
         raise ProxyHeaderError("the PROXY header does not describe a TCP connection")
-    octets, whole = _STREAMS[family]
-    if length < whole:
+    width, block_size = _TCP_FAMILIES[family]
+    if length < block_size:
         raise ProxyHeaderError("the PROXY header is too short for its addresses")
-    tls = _tell_of_tls(data[_V2_HEAD.size + whole : size])
-    rest = data[_V2_HEAD.size : _V2_HEAD.size + whole]
-    ports = struct.unpack("!HH", rest[2 * octets :])
+    tls = _has_tls_tlv(data[_V2_HEAD.size + block_size : size])
+    rest = data[_V2_HEAD.size : _V2_HEAD.size + block_size]
+    ports = struct.unpack("!HH", rest[2 * width :])
     source, target = (
-        str(unmapped(ip_address(packed))) for packed in (rest[:octets], rest[octets : 2 * octets])
+        str(unmap_ipv4(ip_address(packed))) for packed in (rest[:width], rest[width : 2 * width])
     )
-    return ProxyHeader(Ends((source, ports[0]), (target, ports[1]), tls), size)
+    return ProxyHeader(ProxyAddresses((source, ports[0]), (target, ports[1]), tls), size)
 
 
-def _tell_of_tls(data: bytes) -> bool:
+def _has_tls_tlv(data: bytes) -> bool:
     """Whether the TLVs report that the client connected to the proxy over TLS."""
     tls, at, count = False, 0, 0
     while at < len(data):
@@ -153,23 +153,23 @@ def _tell_of_tls(data: bytes) -> bool:
         end = start + int.from_bytes(data[at + 1 : start], "big")
         if end > len(data):
             raise ProxyHeaderError("a TLV extends past the end of the PROXY header")
-        if data[at] == _TLV_OF_TLS and end > start:
-            tls = bool(data[start] & _SPOKE_TLS)
+        if data[at] == _PP2_TYPE_SSL and end > start:
+            tls = bool(data[start] & _PP2_CLIENT_SSL)
         at = end
     return tls
 
 
-def _address(text: bytes, family: int) -> str:
+def _parse_address(text: bytes, family: int) -> str:
     try:
         address = ip_address(text.decode("ascii"))
     except ValueError:
         raise ProxyHeaderError("the PROXY line has an invalid address") from None
     if address.version != family:
         raise ProxyHeaderError("the PROXY line has an address of the wrong family")
-    return str(unmapped(address))
+    return str(unmap_ipv4(address))
 
 
-def _port(digits: bytes) -> int:
+def _parse_port(digits: bytes) -> int:
     port = int(digits)
     if port > 65535 or (digits[:1] == b"0" and len(digits) > 1):
         raise ProxyHeaderError("the PROXY line has an invalid port")

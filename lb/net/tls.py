@@ -6,12 +6,12 @@ import ssl
 from collections.abc import Iterable
 from typing import Final
 
-from lb.support.linux import memory_file
+from lb.support.linux import create_memfd
 
 HTTP2: Final = "h2"
 ALPN: Final = ["http/1.1"]
 _SPECIAL: Final = frozenset(',+"\\<>;=')
-_SHORT: Final = {  # RFC 4514 3
+_SHORT_NAMES: Final = {  # RFC 4514 3
     "commonName": "CN",
     "localityName": "L",
     "stateOrProvinceName": "ST",
@@ -39,31 +39,31 @@ def new_context(side: int) -> ssl.SSLContext:
 
 
 def client_context(
-    *, verify: bool = True, authorities: bytes | None = None, pair: bytes = b""
+    *, verify: bool = True, ca_certs: bytes | None = None, pair: bytes = b""
 ) -> ssl.SSLContext:
     """
     Create a context for connecting to HTTP servers. Workers and health checks both use it.
 
     Args:
         verify: Verify the server's certificate and name.
-        authorities: The trusted CAs as PEM. None uses the system's CAs, and b"" trusts none.
+        ca_certs: The trusted CAs as PEM. None uses the system's CAs, and b"" trusts none.
         pair: A client certificate and key as PEM, presented if the server requests one.
     """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    elif authorities is None:
+    elif ca_certs is None:
         context.load_default_certs()
-    elif authorities:
-        context.load_verify_locations(cadata=authorities.decode())
+    elif ca_certs:
+        context.load_verify_locations(cadata=ca_certs.decode())
     if pair:
-        load_pair(context, pair)
+        load_cert_and_key(context, pair)
     context.set_alpn_protocols(ALPN)
     return context
 
 
-def load_pair(context: ssl.SSLContext, pem: bytes) -> None:
+def load_cert_and_key(context: ssl.SSLContext, pem: bytes) -> None:
     """
     Load a certificate, its chain and its key from PEM data.
 
@@ -73,16 +73,18 @@ def load_pair(context: ssl.SSLContext, pem: bytes) -> None:
         ssl.SSLError: The data is invalid, the key does not match, or the key is encrypted. OpenSSL
             would otherwise prompt for the passphrase on the terminal.
     """
-    fd = memory_file("pem")
+    fd = create_memfd("pem")
     with open(fd, "wb", buffering=0) as file:
         file.write(pem)
         context.load_cert_chain(f"/proc/self/fd/{fd}", password=_no_passphrase)
 
 
-def distinguished_name(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
+def format_subject_dn(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
     """Format a subject as an RFC 4514 string: most specific part first, in header-safe ASCII."""
     parts = [
-        "+".join(f"{_SHORT.get(kind, kind)}={_escaped(value)}" for kind, value in each)
+        "+".join(
+            f"{_SHORT_NAMES.get(kind, kind)}={_escape_dn_value(value)}" for kind, value in each
+        )
         for each in subject
     ]
     return ",".join(reversed(parts)).encode("ascii")
@@ -92,15 +94,15 @@ def _no_passphrase() -> bytes:
     return b""
 
 
-def _escaped(value: str) -> str:
+def _escape_dn_value(value: str) -> str:
     """Escape a value (RFC 4514 2.4). Characters outside printable ASCII become hex UTF-8 bytes."""
     out = []
-    for at, letter in enumerate(value):
-        outer = at in (0, len(value) - 1)
-        if letter in _SPECIAL or (letter == " " and outer) or (letter == "#" and at == 0):
-            out.append(f"\\{letter}")
-        elif " " <= letter <= "~":
-            out.append(letter)
+    for index, char in enumerate(value):
+        outer = index in (0, len(value) - 1)
+        if char in _SPECIAL or (char == " " and outer) or (char == "#" and index == 0):
+            out.append(f"\\{char}")
+        elif " " <= char <= "~":
+            out.append(char)
         else:
-            out.append("".join(f"\\{octet:02X}" for octet in letter.encode()))
+            out.append("".join(f"\\{byte:02X}" for byte in char.encode()))
     return "".join(out)

@@ -34,10 +34,10 @@ from logging import Logger
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from lb.errors import ClientError
-from lb.http.headers import FRAMING_OF_RESPONSES, Headers, can_be_field
+from lb.http.headers import RESPONSE_READ_ONLY, Headers, is_valid_header
 from lb.http.local_reply import BODILESS, Reply
-from lb.http.message import cookie_value, field_values
-from lb.http.paths import normalise, plainest
+from lb.http.message import cookie_value, header_values
+from lb.http.paths import normalise_aggressively, normalise_path
 from lb.plugin.message_state import RequestState, ResponseState
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class Watcher(Protocol):
         ...
 
 
-class _Watched:
+class _WatcherAdapter:
     """Adapts a `Watcher` to a `Transform` that returns its input unchanged."""
 
     __slots__ = ("_watcher",)
@@ -101,7 +101,7 @@ class RequestSource(Protocol):
     @property
     def client_info(self) -> ClientInfo: ...
     @property
-    def place(self) -> tuple[str, str, str]: ...  # listener, route, upstream
+    def route_labels(self) -> tuple[str, str, str]: ...  # listener, route, upstream
     @property
     def request_id(self) -> bytes: ...
 
@@ -138,14 +138,14 @@ class Request(RequestState):
         access by path must also check `path_with_params`, because some backends use that form.
         """
         if self._path is None:
-            self._path = plainest(self.path_with_params)
+            self._path = normalise_aggressively(self.path_with_params)
         return self._path
 
     @property
     def path_with_params(self) -> str:
         """The normalised path, including path parameters and encoded slashes."""
         path = self.target.partition("?")[0]
-        return normalise(path) if path[:1] == "/" else "/"
+        return normalise_path(path) if path[:1] == "/" else "/"
 
     @property
     def query(self) -> str:
@@ -155,10 +155,10 @@ class Request(RequestState):
     @property
     def host(self) -> str:
         """The requested host in lower case, with its port unless that is the default port."""
-        asked = (self.new_host or self._head.fields.host or b"").decode("latin-1").lower()
-        asked = asked.removesuffix(":443" if self.scheme == "https" else ":80").removesuffix(":")
-        name, colon, port = asked.partition(".:")  # Drop a trailing dot, as routing does.
-        return name + colon[1:] + port if colon else asked.removesuffix(".")
+        host = (self.new_host or self._head.fields.host or b"").decode("latin-1").lower()
+        host = host.removesuffix(":443" if self.scheme == "https" else ":80").removesuffix(":")
+        name, colon, port = host.partition(".:")  # Drop a trailing dot, as routing does.
+        return name + colon[1:] + port if colon else host.removesuffix(".")
 
     @property
     def scheme(self) -> str:
@@ -178,17 +178,17 @@ class Request(RequestState):
     @property
     def listener(self) -> str:
         """The name of the listener that received the request."""
-        return self._origin.place[0]
+        return self._origin.route_labels[0]
 
     @property
     def route(self) -> str:
         """The name of the matching route, or "" if there is none."""
-        return self._origin.place[1]
+        return self._origin.route_labels[1]
 
     @property
     def upstream(self) -> str:
         """The name of the selected upstream, or "" if the route does not forward."""
-        return self._origin.place[2]
+        return self._origin.route_labels[2]
 
     @property
     def backends(self) -> tuple[str, ...]:
@@ -208,21 +208,21 @@ class Request(RequestState):
     @property
     def headers(self) -> Headers:
         """The request headers, which the plugin can change."""
-        return self._open_headers()
+        return self._get_headers()
 
     def cookie(self, name: str) -> str | None:
         """Return the value of the first cookie with this name, or None."""
         headers = self._headers
         block = self._head.fields.block
         if headers is not None and headers.changed:
-            block = headers.kept + b"\r\n"
+            block = headers.forwarded + b"\r\n"
         value = cookie_value(block, name.encode("latin-1"))
         return None if value is None else value.decode("latin-1")
 
     @property
     def client_request_id(self) -> str | None:
         """The X-Request-ID header that the client sent, or None. It is not validated."""
-        values = field_values(self._head.fields.block, b"x-request-id")
+        values = header_values(self._head.fields.block, b"x-request-id")
         return values[0].decode("latin-1") if values else None
 
     @property
@@ -274,7 +274,7 @@ class Request(RequestState):
         if not re.fullmatch(r"/[!-~]*", target) or "#" in target:
             raise ValueError(f"{target!r} is not a valid request target")
         try:
-            normalise(target.partition("?")[0])
+            normalise_path(target.partition("?")[0])
         except ClientError as error:
             raise ValueError(f"{target!r} is not a valid request target: {error.message}") from None
         self.new_target = target.encode()
@@ -309,12 +309,12 @@ class Request(RequestState):
 
     def watch_body(self, watcher: Watcher) -> None:
         """Show the body to `watcher` while it is forwarded unchanged."""
-        self.transforms = (*self.transforms, _Watched(watcher))
+        self.transforms = (*self.transforms, _WatcherAdapter(watcher))
         self.touched = True
 
     def replace_body(self, body: bytes) -> None:
         """Send `body` to the backend. The client's body is read and discarded."""
-        self.new_body = _octets_of(body)
+        self.new_body = _require_bytes(body)
         self.touched = True
 
 
@@ -362,7 +362,7 @@ class Response(ResponseState):
     @property
     def headers(self) -> Headers:
         """The response headers, which the plugin can change."""
-        return self._open_headers()
+        return self._get_headers()
 
     def transform_body(self, transform: Transform) -> None:
         """Pass the body through `transform`. The Content-Length header is removed."""
@@ -371,7 +371,7 @@ class Response(ResponseState):
 
     def watch_body(self, watcher: Watcher) -> None:
         """Show the body to `watcher` while it is forwarded unchanged."""
-        self.transforms = (_Watched(watcher), *self.transforms)
+        self.transforms = (_WatcherAdapter(watcher), *self.transforms)
 
 
 class Try(NamedTuple):
@@ -431,7 +431,7 @@ def reply(
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     fields = []
     for name, value in pairs:
-        if not can_be_field(name, value) or name.lower() in FRAMING_OF_RESPONSES:
+        if not is_valid_header(name, value) or name.lower() in RESPONSE_READ_ONLY:
             raise ValueError(
                 f"{name}: {value!r} is not allowed in a reply from a plugin: the header is"
                 " malformed, or Accord sets it itself"
@@ -440,12 +440,12 @@ def reply(
     if body is None and status < 400:
         body = ""
     if not isinstance(body, str):
-        body = _octets_of(body)
+        body = _require_bytes(body)
     word = outcome or ("ok" if status < 400 else "denied")
     return Reply(status, word, headers=tuple(fields), body=body)
 
 
-def _octets_of(body: object) -> bytes | None:
+def _require_bytes(body: object) -> bytes | None:
     """Validate a plugin's body now, so that a wrong type fails inside the plugin's own hook."""
     if not isinstance(body, bytes | bytearray | memoryview | None):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")
@@ -595,6 +595,6 @@ HOOKS: Final = {
 }
 
 
-def waits(hook: object) -> bool:
+def is_async_hook(hook: object) -> bool:
     """Whether a hook is a coroutine function."""
     return inspect.iscoroutinefunction(hook)

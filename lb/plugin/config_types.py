@@ -12,31 +12,31 @@ from typing import Annotated, Any
 
 
 @dataclass(frozen=True, slots=True)
-class Marked:
+class ParserTag:
     """`Annotated` metadata that names the config parser for a setting."""
 
-    sort: str
+    parser: str
 
 
-Duration = Annotated[float, Marked("duration")]
+Duration = Annotated[float, ParserTag("duration")]
 """A duration in seconds. The config has a value such as "1.5s" or "10m"."""
-Size = Annotated[int, Marked("size")]
+Size = Annotated[int, ParserTag("size")]
 """A size in bytes. The config has a value such as "64KiB"."""
-Share = Annotated[float, Marked("share")]
+Share = Annotated[float, ParserTag("share")]
 """A fraction from 0 to 1. The config has a value such as "20%"."""
-Rate = Annotated[float, Marked("rate")]
+Rate = Annotated[float, ParserTag("rate")]
 """A rate per second. The config has a value such as "100/s", "30/m" or "5000/h"."""
-Secret = Annotated[str, Marked("secret")]
+Secret = Annotated[str, ParserTag("secret")]
 """A string that is masked in `lb config show` and in logs."""
-PublicText = Annotated[str, Marked("served")]
+PublicText = Annotated[str, ParserTag("served")]
 """A string that is sent to clients. A rollout cannot use `${VARIABLE}` in it."""
-PublicFile = Annotated[str, Marked("served_file")]
+PublicFile = Annotated[str, ParserTag("served_file")]
 """The path of a file that is sent to clients. In a rollout, the file must be world-readable."""
-HeaderName = Annotated[str, Marked("header_name")]
+HeaderName = Annotated[str, ParserTag("header_name")]
 """A header name, converted to lower case."""
-Network = Annotated[str, Marked("network")]
+Network = Annotated[str, ParserTag("network")]
 """An IP address, a CIDR range such as "10.0.0.0/8", or "unix" for Unix socket clients."""
-UrlPath = Annotated[str, Marked("url_path")]
+UrlPath = Annotated[str, ParserTag("url_path")]
 """A URL path, such as "/healthz"."""
 
 
@@ -47,9 +47,9 @@ def option(about: str, default: Any = ...) -> Any:
     Without a default, the setting is required. A list or dict default is copied for each `Config`.
     If the default is callable, it is called to create the value.
     """
-    how: dict[str, Any] = {} if default is ... else {"default": default}
+    kwargs: dict[str, Any] = {} if default is ... else {"default": default}
     if callable(default):
-        how = {"default_factory": default}
+        kwargs = {"default_factory": default}
     elif isinstance(default, list | dict):
-        how = {"default_factory": lambda: copy(default)}
-    return field(metadata={"about": about}, **how)
+        kwargs = {"default_factory": lambda: copy(default)}
+    return field(metadata={"about": about}, **kwargs)

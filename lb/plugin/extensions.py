@@ -9,14 +9,14 @@ from lb.balance import Balancer
 
 B = TypeVar("B", bound=type[Balancer[Any]])
 Check = Callable[[str, float], Coroutine[Any, Any, None]]
-REGISTERED: Final = "__accord__"  # The attribute that holds an object's (kind, name).
+EXTENSION_ATTR: Final = "__accord__"  # The attribute that holds an object's (kind, name).
 
 
 def balancer(name: str) -> Callable[[B], B]:
     """Register a `Balancer` subclass, so that an upstream's `balance` can use this name."""
 
     def register(cls: B) -> B:
-        setattr(cls, REGISTERED, ("balancer", name))
+        setattr(cls, EXTENSION_ATTR, ("balancer", name))
         return cls
 
     return register
@@ -31,7 +31,7 @@ def health_check(name: str) -> Callable[[Check], Check]:
     """
 
     def register(check: Check) -> Check:
-        setattr(check, REGISTERED, ("health_check", name))
+        setattr(check, EXTENSION_ATTR, ("health_check", name))
         return check
 
     return register

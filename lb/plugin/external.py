@@ -17,9 +17,9 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from lb.http.headers import Headers, can_be_field
+from lb.http.headers import Headers, is_valid_header
 from lb.net.tls import client_context
-from lb.support.safe_open import read_named
+from lb.support.safe_open import read_regular_file
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse, ClientSession
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 KEEPALIVE_S: Final = 15.0
 CLAIM_CHARS_MAX: Final = 4_096  # For a claim that is forwarded in a header.
-LOOKED_EVERY_S: Final = 1.0  # Polling interval of a watched file.
-AUTOMATIC: Final = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
+WATCH_INTERVAL_S: Final = 1.0  # Polling interval of a watched file.
+AUTO_HEADERS: Final = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
 """The headers that aiohttp adds by default. Pass this as `skip_auto_headers`."""
 
 T = TypeVar("T")
@@ -45,9 +45,9 @@ class Web:
     for outbound traffic.
     """
 
-    def __init__(self, max_concurrent: int, timeout: float, *, abroad: bool = False) -> None:
+    def __init__(self, max_concurrent: int, timeout: float, *, use_proxy_env: bool = False) -> None:
         self._max_concurrent = max_concurrent
-        self._abroad = abroad
+        self._use_proxy_env = use_proxy_env
         self._timeout = timeout
         self._aiohttp: Any = None
         self._session: ClientSession | None = None
@@ -60,7 +60,7 @@ class Web:
         aiohttp = self._aiohttp = await asyncio.to_thread(importlib.import_module, "aiohttp")
         context = await asyncio.to_thread(client_context)
         if self._session is None:  # Another task may have created it meanwhile.
-            made: ClientSession = aiohttp.ClientSession(
+            session: ClientSession = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(
                     limit=self._max_concurrent, keepalive_timeout=KEEPALIVE_S, ssl=context
                 ),
@@ -68,16 +68,16 @@ class Web:
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(total=self._timeout),
                 auto_decompress=False,
-                trust_env=self._abroad,
+                trust_env=self._use_proxy_env,
             )
-            self._session = made
+            self._session = session
         return self._session
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
         """The exception types that indicate a failed request, as opposed to a bug."""
-        own = () if self._aiohttp is None else (self._aiohttp.ClientError,)
-        return (TimeoutError, OSError, ValueError, *own)
+        client_errors = () if self._aiohttp is None else (self._aiohttp.ClientError,)
+        return (TimeoutError, OSError, ValueError, *client_errors)
 
     def close(self) -> None:
         """Close the connections synchronously, because an exiting worker has no event loop left."""
@@ -97,24 +97,24 @@ class Shared(Generic[T]):
     after another could cause unlimited requests to that server.
     """
 
-    def __init__(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self._ask = ask
-        self._asking: asyncio.Task[T] | None = None
+    def __init__(self, fetch: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        self._fetch = fetch
+        self._task: asyncio.Task[T] | None = None
 
-    async def answer(self) -> T:
+    async def result(self) -> T:
         """Await the call in progress, or start a new one. Return its result or raise its error."""
-        if self._asking is None:
-            self._asking = asyncio.get_running_loop().create_task(self._ask())
-            self._asking.add_done_callback(self._ended)
-        return await asyncio.shield(self._asking)
+        if self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._fetch())
+            self._task.add_done_callback(self._on_done)
+        return await asyncio.shield(self._task)
 
     def close(self) -> None:
         """Cancel the call in progress. Call this from `stop`."""
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
-    def _ended(self, done: asyncio.Task[T]) -> None:
-        self._asking = None
+    def _on_done(self, done: asyncio.Task[T]) -> None:
+        self._task = None
         if not done.cancelled():
             done.exception()  # Mark it as retrieved, because there may be no waiters left.
 
@@ -137,14 +137,14 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
     """
     try:
         parts = urlsplit(url)
-        odd = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
-        odd = odd or bool(parts.username or parts.fragment or (parts.query and not query))
+        invalid = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
+        invalid = invalid or bool(parts.username or parts.fragment or (parts.query and not query))
     except ValueError:
-        odd = True
-    if odd:
+        invalid = True
+    if invalid:
         raise ValueError(f"{url} is not a valid URL, such as {' or '.join(examples)}")
     if importlib.util.find_spec("aiohttp") is None:
-        raise absent("aiohttp")
+        raise missing_package_error("aiohttp")
 
 
 def as_utf8(value: str) -> str:
@@ -167,7 +167,7 @@ def claim_as_field(value: object) -> str | None:
     else:
         text = json.dumps(value, separators=(",", ":"))
     text = text.encode("utf-8", "replace").decode("latin-1")
-    if not can_be_field("x", text) or len(text) > CLAIM_CHARS_MAX:
+    if not is_valid_header("x", text) or len(text) > CLAIM_CHARS_MAX:
         raise ValueError(
             "a token claim cannot be passed to the backend in a header: its value is too long or "
             "has a forbidden character"
@@ -188,10 +188,10 @@ def library(module: str, package: str = "") -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
-        raise absent(package or module) from None
+        raise missing_package_error(package or module) from None
 
 
-def absent(package: str) -> ValueError:
+def missing_package_error(package: str) -> ValueError:
     """Return the error for a missing optional library. `package` is its name on PyPI."""
     return ValueError(
         f"the Python package {package} is not installed, so the plugin cannot be loaded;"
@@ -202,7 +202,7 @@ def absent(package: str) -> ValueError:
 def read_file(file: str, bytes_max: int) -> bytes:
     """Read a file without blocking on a special file such as a FIFO. May raise ValueError."""
     try:
-        content = read_named(file, bytes_max)
+        content = read_regular_file(file, bytes_max)
     except OSError as error:
         raise ValueError(f"{file} cannot be read: {error.strerror}") from None
     if len(content) > bytes_max:
@@ -217,12 +217,12 @@ def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) 
     A ValueError from the first call rejects the reload. A later one is logged, with `kept`
     describing the data that stays in use.
     """
-    stamp = stamp_of(file)
+    stamp = file_stamp(file)
     read()
 
-    def look() -> None:
+    def poll() -> None:
         nonlocal stamp
-        before, stamp = stamp, stamp_of(file)
+        before, stamp = stamp, file_stamp(file)
         if stamp == before:
             return
         try:
@@ -232,10 +232,10 @@ def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) 
         else:
             plugin.ctx.log.info("%s: reloaded %s", plugin.name, file)
 
-    plugin.ctx.every(LOOKED_EVERY_S, look)
+    plugin.ctx.every(WATCH_INTERVAL_S, poll)
 
 
-def stamp_of(file: str) -> object:
+def file_stamp(file: str) -> object:
     """Return a value that changes whenever the file does, or None if stat() fails."""
     try:
         found = os.stat(file)

@@ -22,12 +22,12 @@ from types import ModuleType, UnionType
 from typing import Any, Final
 
 from lb.errors import ExitCode, OperatorError
-from lb.plugin.api import API, HOOKS, Count, Plugin, Table, waits
-from lb.plugin.extensions import REGISTERED
+from lb.plugin.api import API, HOOKS, Count, Plugin, Table, is_async_hook
+from lb.plugin.extensions import EXTENSION_ATTR
 
-PREFIX: Final = "_lbp_"
+MODULE_PREFIX: Final = "_lbp_"
 SOURCE_BYTES_MAX: Final = 512 * 1024
-FAILURES: Final = (Exception, SystemExit, GeneratorExit)
+PLUGIN_FAILURES: Final = (Exception, SystemExit, GeneratorExit)
 """The exceptions that count as a plugin's own failure, including a call of sys.exit()."""
 
 
@@ -42,17 +42,17 @@ class PluginError(OperatorError):
         self.line = line
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """The location as `file:line`, or only the file if there is no line."""
         return f"{self.file}:{self.line}" if self.line else self.file
 
 
-def digest_of(source: bytes) -> str:
+def source_digest(source: bytes) -> str:
     """Return a digest that identifies one version of a plugin's source."""
     return blake2b(source, digest_size=8).hexdigest()
 
 
-def load(stem: str, source: bytes, file: str) -> ModuleType:
+def load_source(stem: str, source: bytes, file: str) -> ModuleType:
     """
     Execute a plugin's source as a new module, or return the module if this version is loaded.
 
@@ -61,7 +61,7 @@ def load(stem: str, source: bytes, file: str) -> ModuleType:
     Raises:
         PluginError: The source cannot be compiled or executed.
     """
-    name = f"{PREFIX}{stem}_{digest_of(source)}"
+    name = f"{MODULE_PREFIX}{stem}_{source_digest(source)}"
     if name in sys.modules:
         return sys.modules[name]
     module = ModuleType(name)
@@ -76,9 +76,11 @@ def load(stem: str, source: bytes, file: str) -> ModuleType:
         raise PluginError(
             f"Python syntax error: {error.msg}", file=error.filename or file, line=error.lineno or 0
         ) from None
-    except FAILURES as error:
+    except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"cannot be imported: {described(error)}", file=file, line=line_in(error, file)
+            f"cannot be imported: {format_error(error)}",
+            file=file,
+            line=traceback_line(error, file),
         ) from None
     finally:
         if not loaded:
@@ -86,19 +88,19 @@ def load(stem: str, source: bytes, file: str) -> ModuleType:
     return module
 
 
-def forget(keep: set[str]) -> bool:
+def unload_modules(keep: set[str]) -> bool:
     """
     Unregister the plugin modules that are not in `keep`. Return whether there were any.
 
     A module stays alive for as long as running code refers to it.
     """
-    gone = [name for name in sys.modules if name.startswith(PREFIX) and name not in keep]
-    for name in gone:
+    unused = [name for name in sys.modules if name.startswith(MODULE_PREFIX) and name not in keep]
+    for name in unused:
         del sys.modules[name]
-    return bool(gone)
+    return bool(unused)
 
 
-def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
+def find_plugin_class(module: ModuleType) -> type[Plugin[Any]] | None:
     """Return a module's plugin class, or None. Raise PluginError if it is invalid or not unique."""
     file = module.__file__ or module.__name__
     found = [
@@ -116,11 +118,11 @@ def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
         )
     if not found:
         return None
-    check(found[0], file)
+    validate_plugin_class(found[0], file)
     return found[0]
 
 
-def check(cls: type[Plugin[Any]], file: str) -> None:
+def validate_plugin_class(cls: type[Plugin[Any]], file: str) -> None:
     """Raise PluginError if a class has the wrong API version, `Config` or hooks."""
     if cls.api != API:
         raise PluginError(
@@ -133,12 +135,12 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
     for hook, names in HOOKS.items():
         _check_hook(cls, hook, names, file)
     for hook in ("on_finish", "start", "stop"):
-        if waits(getattr(cls, hook, None)):
+        if is_async_hook(getattr(cls, hook, None)):
             raise PluginError(
                 f"{cls.__name__}.{hook} cannot be async",
                 "use ctx.spawn to run asynchronous work",
                 file,
-                _line_of(getattr(cls, hook)),
+                _first_line_number(getattr(cls, hook)),
             )
     unknown = [name for name in vars(cls) if name.startswith("on_") and name not in HOOKS]
     if unknown:
@@ -146,7 +148,7 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
             f"{cls.__name__}.{unknown[0]} is not a known hook",
             f"the hooks are {', '.join(HOOKS)}",
             file,
-            _line_of(getattr(cls, unknown[0])),
+            _first_line_number(getattr(cls, unknown[0])),
         )
 
 
@@ -158,36 +160,36 @@ def _check_hook(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file:
     if not callable(getattr(cls, hook)):
         raise PluginError(f"{cls.__name__}.{hook} is not a function", file=file)
     if inspect.isfunction(found):
-        taken = ("self", *names)
+        params = ("self", *names)
         try:
-            inspect.signature(found).bind(*taken)
+            inspect.signature(found).bind(*params)
         except TypeError:
             raise PluginError(
                 f"{cls.__name__}.{hook} has the wrong parameters",
-                f"write {hook}({', '.join(taken)})",
+                f"write {hook}({', '.join(params)})",
                 file,
-                _line_of(found),
+                _first_line_number(found),
             ) from None
 
 
-def _line_of(function: Any) -> int:
+def _first_line_number(function: Any) -> int:
     code = getattr(function, "__code__", None)
     return code.co_firstlineno if code is not None else 0
 
 
-def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
+def load_plugin_class(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
     """Load the plugin class `name` from its `code` entry in the config. May raise PluginError."""
     file = code["file"]
-    module = module_of(code)
+    module = load_module(code)
     if "entry" in code:
         cls = getattr(module, code["entry"].partition(":")[2] or name, None)
         if not (isinstance(cls, type) and issubclass(cls, Plugin)):
             raise PluginError(
                 f"{code['entry']} is not a plugin", "it must be a subclass of Plugin", file
             )
-        check(cls, file)
+        validate_plugin_class(cls, file)
     else:
-        cls = plugin_in(module)
+        cls = find_plugin_class(module)
         if cls is None:
             raise PluginError(
                 "the file does not define a plugin", "define a subclass of Plugin", file
@@ -200,39 +202,39 @@ def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
     return cls
 
 
-def module_of(code: Mapping[str, str]) -> ModuleType:
+def load_module(code: Mapping[str, str]) -> ModuleType:
     """Load the module of a `code` entry, which has either source text or an entry point."""
     if "entry" not in code:
-        return load(code["stem"], code["source"].encode(), code["file"])
+        return load_source(code["stem"], code["source"].encode(), code["file"])
     try:
         return importlib.import_module(code["entry"].partition(":")[0])
-    except FAILURES as error:
+    except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"{code['entry']} cannot be imported: {described(error)}", file=code["file"]
+            f"{code['entry']} cannot be imported: {format_error(error)}", file=code["file"]
         ) from None
 
 
-def rehearsed(cls: type[Plugin[Any]], values: dict[str, Any], file: str) -> list[str]:
+def dry_run_plugin(cls: type[Plugin[Any]], values: dict[str, Any], file: str) -> list[str]:
     """
     Dry-run a plugin: create, start and stop it as a worker would. Return the warnings it logged.
 
     Raises:
         PluginError: One of the steps raised an exception.
     """
-    heard = _Heard(logging.WARNING)
+    handler = _CapturingHandler(logging.WARNING)
 
-    def rehearse() -> None:
-        context = Rehearsal()
-        context.log.addHandler(heard)
-        plugin = cls(configure(cls, values), context)
+    def run() -> None:
+        context = DryRunContext()
+        context.log.addHandler(handler)
+        plugin = cls(build_config(cls, values), context)
         plugin.start()
         plugin.stop()
 
-    guarded(rehearse, f"plugin {cls.name}", file)
-    return heard.messages
+    call_guarded(run, f"plugin {cls.name}", file)
+    return handler.messages
 
 
-class _Heard(logging.Handler):
+class _CapturingHandler(logging.Handler):
     def __init__(self, level: int) -> None:
         super().__init__(level)
         self.messages: list[str] = []
@@ -241,7 +243,7 @@ class _Heard(logging.Handler):
         self.messages.append(record.getMessage())
 
 
-class Rehearsal:
+class DryRunContext:
     """A `Context` without side effects, for dry runs."""
 
     node = "rehearsal"
@@ -263,7 +265,7 @@ class Rehearsal:
 
     def table(self, name: str) -> Table:
         """Return a table that is always empty."""
-        return _NoTable()
+        return _NullTable()
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
         """Ignore the timer."""
@@ -273,7 +275,7 @@ class Rehearsal:
         work.close()
 
 
-class _NoTable:
+class _NullTable:
     def get(self, key: bytes) -> float:
         return 0.0
 
@@ -281,71 +283,71 @@ class _NoTable:
         pass
 
 
-def registered_in(module: ModuleType, sort: str) -> dict[str, Any]:
-    """Return a module's registered balancers or health checks (chosen by `sort`), by name."""
+def find_extensions(module: ModuleType, kind: str) -> dict[str, Any]:
+    """Return a module's registered balancers or health checks (chosen by `kind`), by name."""
     found = {}
     for value in vars(module).values():
-        mark = getattr(value, REGISTERED, None)
-        if mark is not None and mark[0] == sort:
+        mark = getattr(value, EXTENSION_ATTR, None)
+        if mark is not None and mark[0] == kind:
             found[mark[1]] = value
     return found
 
 
-def described(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an exception as one line."""
-    said = " ".join(str(error).split())[:300]
-    return f"{type(error).__name__}: {said}" if said else type(error).__name__
+    message = " ".join(str(error).split())[:300]
+    return f"{type(error).__name__}: {message}" if message else type(error).__name__
 
 
-def line_in(error: BaseException, file: str) -> int:
+def traceback_line(error: BaseException, file: str) -> int:
     """Return the innermost traceback line in `file`, or 0 if the traceback has none."""
     frames = traceback.extract_tb(error.__traceback__)
     return next((each.lineno or 0 for each in reversed(frames) if each.filename == file), 0)
 
 
-async def contained(work: Awaitable[Any]) -> Any:
+async def await_guarded(work: Awaitable[Any]) -> Any:
     """Await plugin code. Turn an exit into RuntimeError, so that it cannot stop the event loop."""
     try:
         return await work
     except (SystemExit, GeneratorExit) as error:
-        raise RuntimeError(described(error)) from error
+        raise RuntimeError(format_error(error)) from error
 
 
 # --- Configs ----------------------------------------------------------------------------------
 
 
-def hints_of(cls: type) -> dict[str, Any]:
+def field_types(cls: type) -> dict[str, Any]:
     """Return the types of a dataclass's fields, including `Annotated` metadata."""
     return typing.get_type_hints(cls, include_extras=True)
 
 
-def configure(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:
+def build_config(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:
     """Build a plugin's `Config` from validated plain values. Return None if it has no `Config`."""
-    return None if cls.Config is None else _revive(cls.Config, values)
+    return None if cls.Config is None else _convert_value(cls.Config, values)
 
 
-def _revive(sort: Any, value: Any) -> Any:
-    """Recursively convert dictionaries into the dataclasses that the type `sort` declares."""
-    origin, inner = typing.get_origin(sort), typing.get_args(sort)
+def _convert_value(annotation: Any, value: Any) -> Any:
+    """Recursively convert dictionaries into the dataclasses that the type `annotation` declares."""
+    origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
-        return _revive(inner[0], value)
-    if isinstance(sort, type) and dataclasses.is_dataclass(sort):
-        hints = hints_of(sort)
-        return sort(**{key: _revive(hints[key], each) for key, each in value.items()})
+        return _convert_value(inner[0], value)
+    if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
+        hints = field_types(annotation)
+        return annotation(**{key: _convert_value(hints[key], each) for key, each in value.items()})
     if origin in (typing.Union, UnionType) and value is not None:
-        return _revive(next(each for each in inner if each is not type(None)), value)
+        return _convert_value(next(each for each in inner if each is not type(None)), value)
     if origin is list:
-        return [_revive(inner[0], each) for each in value]
+        return [_convert_value(inner[0], each) for each in value]
     if origin is dict:
-        return {key: _revive(inner[1], each) for key, each in value.items()}
+        return {key: _convert_value(inner[1], each) for key, each in value.items()}
     return value
 
 
-def guarded(call: Callable[[], None], what: str, file: str) -> None:
+def call_guarded(call: Callable[[], None], what: str, file: str) -> None:
     """Call plugin code, and convert any failure into a PluginError."""
     try:
         call()
-    except FAILURES as error:
+    except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"{what} failed: {described(error)}", file=file, line=line_in(error, file)
+            f"{what} failed: {format_error(error)}", file=file, line=traceback_line(error, file)
         ) from None

@@ -8,7 +8,7 @@ from typing import Final
 
 MAGIC: Final = "$apr1$"
 ROUNDS: Final = 1000
-_LETTERS: Final = "./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+_ALPHABET: Final = "./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _ORDER: Final = ((0, 6, 12), (1, 7, 13), (2, 8, 14), (3, 9, 15), (4, 10, 5))
 
 
@@ -33,11 +33,11 @@ def _digest(password: bytes, salt: bytes) -> str:
         data += (salt if number % 3 else b"") + (password if number % 7 else b"")
         found = _md5(data + (found if odd else password))
     words = [found[a] << 16 | found[b] << 8 | found[c] for a, b, c in _ORDER]
-    return "".join(_letters(word, 4) for word in words) + _letters(found[11], 2)
+    return "".join(_encode_base64(word, 4) for word in words) + _encode_base64(found[11], 2)
 
 
-def _letters(word: int, count: int) -> str:
-    return "".join(_LETTERS[word >> 6 * place & 63] for place in range(count))
+def _encode_base64(word: int, count: int) -> str:
+    return "".join(_ALPHABET[word >> 6 * position & 63] for position in range(count))
 
 
 def _md5(data: bytes) -> bytes:

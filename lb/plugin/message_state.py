@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from lb.http.headers import FRAMING_OF_RESPONSES, OF_REQUESTS, Headers
+from lb.http.headers import REQUEST_READ_ONLY, RESPONSE_READ_ONLY, Headers
 from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
@@ -36,18 +36,20 @@ class RequestState:
     new_body: bytes | None = None
     touched: bool = False  # Something other than the headers has changed.
     sampled: bool = False  # Hook calls are timed for the metrics.
-    asked: int = -1  # The index of the last plugin whose request hook was called.
-    answering: int = 0  # The index of the plugin that is processing the response.
+    request_index: int = -1  # The index of the last plugin whose request hook was called.
+    response_index: int = 0  # The index of the plugin that is processing the response.
 
     def __init__(self, origin: RequestSource) -> None:
         self._origin = origin
         self._head: RequestHead = origin.head  # Saved here, because `origin` drops it at the end.
 
-    def _open_headers(self) -> Headers:
+    def _get_headers(self) -> Headers:
         headers = self._headers
         if headers is None:
             fields = self._head.fields
-            headers = Headers(fields.block, fields.kept, OF_REQUESTS, fields.plain, fields.names)
+            headers = Headers(
+                fields.block, fields.forwarded, REQUEST_READ_ONLY, fields.plain, fields.names
+            )
             self._headers = headers
         return headers
 
@@ -69,11 +71,11 @@ class ResponseState:
         self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.
         self.has_body = has_body  # False if the method or the status forbids a body.
 
-    def _open_headers(self) -> Headers:
+    def _get_headers(self) -> Headers:
         headers = self._headers
         if headers is None:
             fields = self._source.fields
-            owned = FRAMING_OF_RESPONSES
-            headers = Headers(fields.block, fields.kept, owned, fields.plain, fields.names)
+            owned = RESPONSE_READ_ONLY
+            headers = Headers(fields.block, fields.forwarded, owned, fields.plain, fields.names)
             self._headers = headers
         return headers

@@ -14,15 +14,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from lb.model import AccessLog
-from lb.proxy.recent_requests import RecentExchanges
+from lb.proxy.recent_requests import RecentRequests
 from lb.telemetry.access_log_format import JsonFormat, Redaction, make_format
 from lb.telemetry.line_writer import LineWriter
-from lb.telemetry.metrics import Meters
+from lb.telemetry.metrics import MetricsWriter
 from lb.telemetry.record import Record
 
 FLUSH_LINES: Final = 256
-FLUSH_SECONDS = 0.2
-WARN_SECONDS = 60.0  # Minimum interval between a worker's warnings about the same log.
+FLUSH_INTERVAL_S = 0.2
+WARN_INTERVAL_S = 60.0  # Minimum interval between a worker's warnings about the same log.
 
 _log = logging.getLogger("lb.accesslog")
 
@@ -31,15 +31,15 @@ class AccessLogWriter:
     """
     The access log of one worker.
 
-    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `full()`. Call
-    `tick` from the worker's timer at least every 200 ms. `records` and `append` are never rebound,
-    so callers may cache them. `configure` may change `enabled` and `wants_head`.
+    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `is_full()`.
+    Call `tick` from the worker's timer at least every 200 ms. `records` and `append` are never
+    rebound, so callers may cache them. `configure` may change `enabled` and `wants_head`.
     """
 
-    def __init__(self, settings: AccessLog, node: str, worker: int, meters: Meters) -> None:
+    def __init__(self, settings: AccessLog, node: str, worker: int, meters: MetricsWriter) -> None:
         self.records: list[Record] = []
         self.append = self.records.append
-        self.recent = RecentExchanges()
+        self.recent = RecentRequests()
         self.enabled = False
         self.wants_head = False
         self._worker = worker
@@ -50,7 +50,7 @@ class AccessLogWriter:
         self._flushed_at = 0.0
         self._lost = 0  # Lines lost by the current writer that the metrics already include.
         self._warned_at: float | None = None  # Time of the last warning about lost lines.
-        self._adopt(settings, node)
+        self._apply_settings(settings, node)
 
     def configure(self, settings: AccessLog, node: str) -> None:
         """Apply new settings. Pending records are first written with the old settings."""
@@ -60,21 +60,21 @@ class AccessLogWriter:
         writer = self._writer
         if writer is not None and writer.target != settings.output:
             writer.close(wait=0.0)
-            self._count_lost(writer)
+            self._count_lost_lines(writer)
             self._writer = None
-        self._adopt(settings, node)
+        self._apply_settings(settings, node)
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether enough records are pending to flush before the next tick."""
         return len(self.records) >= FLUSH_LINES
 
     def tick(self, now: float) -> None:
         """Flush if a flush is due, and report lost lines. `now` is monotonic time in seconds."""
-        if now - self._flushed_at >= FLUSH_SECONDS or self.full():
+        if now - self._flushed_at >= FLUSH_INTERVAL_S or self.is_full():
             self._flushed_at = now
             self.flush()
             if self._writer is not None:
-                self._warn(self._writer, self._count_lost(self._writer), now)
+                self._warn_about_losses(self._writer, self._count_lost_lines(self._writer), now)
 
     def flush(self) -> None:
         records = self.records.copy()
@@ -83,35 +83,35 @@ class AccessLogWriter:
             return
         if self._writer is not None:
             lines = self._format.lines(records)
-            longest = self._writer.line_max
-            if longest is not None:
-                for at, line in enumerate(lines):
-                    if len(line) > longest:
-                        lines[at] = self._format.short_line(records[at], longest)
+            line_max = self._writer.line_max
+            if line_max is not None:
+                for index, line in enumerate(lines):
+                    if len(line) > line_max:
+                        lines[index] = self._format.truncated_line(records[index], line_max)
             self._writer.write(lines)
             for record in records if self.wants_head else ():
                 record.octets = b""  # Do not retain headers: they are large and may hold secrets.
-            self.recent.take(lines if isinstance(self._format, JsonFormat) else records)
+            self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
 
-    def told(self, request_id: str) -> bytes:
+    def requests_json(self, request_id: str) -> bytes:
         """Return a JSON list of the recent requests with this ID, or of failures if it is ""."""
         self.flush()
-        return self.recent.told(request_id.encode(), self._plainly)
+        return self.recent.requests_json(request_id.encode(), self._json_format)
 
-    def clients(self, now: float, connected: Iterable[str]) -> bytes:
-        """Return the top clients as JSON. See `RecentExchanges.clients`."""
+    def top_clients_json(self, now: float, connected: Iterable[str]) -> bytes:
+        """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""
         self.flush()
-        return self.recent.clients(now, connected)
+        return self.recent.top_clients_json(now, connected)
 
     def reopen(self) -> None:
         """Flush to the old file, then reopen the log by name, for log rotation."""
         self.flush()
         if self._writer is not None:
             self._writer.reopen()
-            if (why := self._writer.stale) and self._worker == 0:
+            if (reason := self._writer.reopen_error) and self._worker == 0:
                 _log.warning(
                     "cannot reopen access log %s: %s; still writing to the renamed file",
-                    *(self._writer.target, why),
+                    *(self._writer.target, reason),
                 )
 
     def close(self) -> None:
@@ -119,16 +119,16 @@ class AccessLogWriter:
         self.flush()
         if self._writer is not None:
             self._writer.close()
-            self._count_lost(self._writer)
+            self._count_lost_lines(self._writer)
             self._writer = None
         self.enabled = False
 
-    def _adopt(self, settings: AccessLog, node: str) -> None:
+    def _apply_settings(self, settings: AccessLog, node: str) -> None:
         self._settings = settings, node
         self._format = make_format(settings, node, self._worker)
-        self._plainly = JsonFormat(Redaction(settings.redact), node, self._worker)
+        self._json_format = JsonFormat(Redaction(settings.redact), node, self._worker)
         self.enabled = settings.output != "off"
-        self.wants_head = self.enabled and self._format.wants_head
+        self.wants_head = self.enabled and self._format.needs_headers
         if self.enabled and self._writer is None:
             self._writer = LineWriter(settings.output)
             self._lost = 0
@@ -136,16 +136,16 @@ class AccessLogWriter:
             if self._writer.problem and self._worker == 0:  # Warn once, and before any request.
                 _log.warning("access log %s: %s", settings.output, self._writer.problem)
 
-    def _count_lost(self, writer: LineWriter) -> int:
-        lost = writer.lost - self._lost
+    def _count_lost_lines(self, writer: LineWriter) -> int:
+        lost = writer.dropped - self._lost
         self._lost += lost
         self._meters.view[self._dropped] += lost
-        self._meters.view[self._stale] = bool(writer.stale)
+        self._meters.view[self._stale] = bool(writer.reopen_error)
         return lost
 
-    def _warn(self, writer: LineWriter, lost: int, now: float) -> None:
+    def _warn_about_losses(self, writer: LineWriter, lost: int, now: float) -> None:
         if lost:
-            if self._warned_at is None or now - self._warned_at >= WARN_SECONDS:
+            if self._warned_at is None or now - self._warned_at >= WARN_INTERVAL_S:
                 self._warned_at = now
                 _log.warning(
                     "access log %s: %s; lines are being dropped and counted in %s",
@@ -153,6 +153,6 @@ class AccessLogWriter:
                     writer.problem or "writing failed temporarily",
                     "lb_access_log_dropped_total",
                 )
-        elif self._warned_at is not None and now - self._warned_at >= WARN_SECONDS:
+        elif self._warned_at is not None and now - self._warned_at >= WARN_INTERVAL_S:
             self._warned_at = None
             _log.warning("access log %s is writable again", writer.target)

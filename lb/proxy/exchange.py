@@ -13,7 +13,7 @@ Before an endpoint is selected, a chunked request body may be buffered so that i
 with Content-Length. A failed attempt returns from CONNECTING or SENT to CONNECTING if the retry
 policy (`lb.balance.retry`) allows it. Otherwise the client gets a local reply, which is a response
 that the proxy generates itself. Methods are in the order in which a request reaches them, and most
-are documented in `RunningExchange`.
+are documented in `ExchangeInterface`.
 
 The client and backend connections handle the wire format. Components that inspect or buffer a
 response form a filter chain (`bodies/stages.py`). Backend events enter its first stage, and the
@@ -27,51 +27,51 @@ from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.attribution import LOWEST_STATUS, Blame, whose
-from lb.balance.missed_deadlines import is_missed
+from lb.balance.attribution import LOWEST_STATUS, Fault, classify_outcome
+from lb.balance.missed_deadlines import is_deadline_missed
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
-    ANSWERS,
     ERROR_KINDS,
+    FAILURE_STATUSES,
     REPLAY_BYTES_MAX,
     SAME_BACKEND_DELAY_S,
     Failure,
-    TryAgain,
-    judge,
+    RetryDecision,
+    decide_retry,
 )
-from lb.errors import OurError
+from lb.errors import InternalError
 from lb.http.client_info import ClientInfo
-from lb.http.conditional import is_of_another, wanting_all
-from lb.http.error_pages import on_page
-from lb.http.local_reply import NO_BACKEND, Reply, body_of, ends_events, has_body
-from lb.http.long_lived import may_be_late
-from lb.http.message import RequestHead, ResponseHead, field_values
+from lb.http.conditional import if_range_mismatch, strip_range_headers
+from lb.http.error_pages import render_error_page
+from lb.http.local_reply import NO_BACKEND, Reply, has_body, reply_body, would_stop_event_source
+from lb.http.long_lived import is_long_poll
+from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import (
+    BODILESS_METHODS,
     IDEMPOTENT,
-    WITHOUT_CONTENT,
-    host_for,
-    request_block,
-    request_trailers,
+    build_request_headers,
+    filter_request_trailers,
+    upstream_host,
 )
-from lb.http1.framing import BodyReader, Octets
-from lb.http1.parser import counted, status_of_call, with_fields
-from lb.http2.grpc import converses
-from lb.http2.translate import with_underscored
-from lb.model import site_in
+from lb.http1.framing import BodyReader, BytesLike
+from lb.http1.parser import grpc_to_http_status, with_body_length, with_headers
+from lb.http2.grpc import may_be_streaming_rpc
+from lb.http2.translate import with_underscore_headers
+from lb.model import sni_from_host
 from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
-from lb.proxy.backends.connection import ANY, Backend, Opening
-from lb.proxy.backends.idle_estimator import REST_S
-from lb.proxy.backends.pinned import Logins
-from lb.proxy.bodies.buffer import BufferedResponse, buffered
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
+from lb.proxy.backends.pinned import PinnedConnections
+from lb.proxy.bodies.buffer import BufferedResponse, maybe_buffer_request
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.null_client import GONE
-from lb.proxy.exchange_interface import RunningExchange
+from lb.proxy.clients.null_client import NULL_CLIENT
+from lb.proxy.exchange_interface import ExchangeInterface
 from lb.proxy.recent_requests import FAILED_STATUS
-from lb.proxy.route_context import RouteStats, WorkerState
+from lb.proxy.route_context import RouteContext, WorkerState
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
@@ -79,9 +79,9 @@ if TYPE_CHECKING:
 
     from lb.model import Upstream
     from lb.proxy.backends.endpoint import LiveEndpoint
-    from lb.proxy.backends.pool import Awaited
-    from lb.proxy.backends.upstream import LiveUpstream, Waiting
-    from lb.proxy.bodies.filters import ResponseStage
+    from lb.proxy.backends.pool import PendingConnect
+    from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
+    from lb.proxy.bodies.filters import ResponseFilter
     from lb.proxy.plugins.hooks import PluginHooks
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
@@ -90,28 +90,28 @@ if TYPE_CHECKING:
 ABANDONED_S = 3.0
 
 
-class Step(Enum):
+class ExchangeState(Enum):
     """The state of an `Exchange`. The module docstring describes each state."""
 
     CONNECTING = 1
     SENT = 2
     RESPONDING = 3
-    ANSWERING = 4
+    LOCAL_REPLY = 4
     DONE = 5
 
 
 # Aliases avoid the cost of looking up an Enum member on the hot path.
-_CONNECTING: Final = Step.CONNECTING
-_SENT: Final = Step.SENT
-_RESPONDING: Final = Step.RESPONDING
-_ANSWERING: Final = Step.ANSWERING
-_DONE: Final = Step.DONE
-_SWITCHED: Final = 101
-_NOBODY: Final = Blame.NOBODY
-_WELL: Final = Blame.WELL
+_CONNECTING: Final = ExchangeState.CONNECTING
+_SENT: Final = ExchangeState.SENT
+_RESPONDING: Final = ExchangeState.RESPONDING
+_LOCAL_REPLY: Final = ExchangeState.LOCAL_REPLY
+_DONE: Final = ExchangeState.DONE
+_SWITCHING_PROTOCOLS: Final = 101
+_NEUTRAL: Final = Fault.NEUTRAL
+_SUCCESS: Final = Fault.SUCCESS
 
 
-class Exchange(RunningExchange):
+class Exchange(ExchangeInterface):
     """
     Proxies one request to a backend, relays the response, and records the outcome.
 
@@ -124,40 +124,40 @@ class Exchange(RunningExchange):
     _preferred: LiveEndpoint | None
     _key: bytes  # hash key, for hash load balancing
     _tried: Sequence[LiveEndpoint]
-    verdict: int  # HTTP status, or its equivalent for a gRPC status: see `ResponseHead`
+    effective_status: int  # HTTP status, or its equivalent for a gRPC status: see `ResponseHead`
 
     __slots__ = (
+        "_attempt_started",
         "_backend",
         "_body",
         "_client",
         "_connecting",
-        "_counted",
+        "_continue_sent",
+        "_counted_active",
         "_endpoint",
-        "_invited",
         "_key",
-        "_outgoing",
+        "_outgoing_head",
         "_preferred",
+        "_queue_entry",
+        "_request_sent",
         "_retrying",
         "_route",
-        "_step",
+        "_state",
         "_tried",
-        "_try_started",
         "_upstream",
-        "_waiting",
-        "_written",
         "deadline",
+        "effective_status",
         "endpoint_name",
         "hooks",
-        "inlet",
+        "request_filter",
         "upstream",
-        "verdict",
     )  # fmt: skip
     __deletable__ = ("_outgoing", "_route", "_upstream")  # For mypyc.
 
     def __init__(
         self,
         worker: WorkerState,
-        route: RouteStats,
+        route: RouteContext,
         upstream: LiveUpstream | None,
         client: Client,
         client_info: ClientInfo,
@@ -178,33 +178,33 @@ class Exchange(RunningExchange):
         self.route_name = route.name
         self.upstream_name = route.upstream
         self.upstream = upstream
-        asks = fields.upgrade and fields.upgrade in route.upgrade and head.minor
-        self.upgrade = fields.upgrade if asks else b""
+        wants_upgrade = fields.upgrade and fields.upgrade in route.upgrade and head.minor
+        self.upgrade = fields.upgrade if wants_upgrade else b""
         self.hooks: PluginHooks | None = None
-        self.inlet: ResponseStage | None = None  # first recipient of data from the client
-        self.stages = ()
+        self.request_filter: ResponseFilter | None = None  # first recipient of data from the client
+        self.filters = ()
         self.worker = worker
         self._route = route
         self._client = client
-        self._outgoing = head  # the request headers to forward
-        sends = fields.chunked or fields.length > 0
-        self._body = RequestBody(fields, worker) if sends else None
-        self._step = _CONNECTING
-        self._counted = False  # included in `LiveUpstream.active`
-        self._invited = False  # 100 Continue has been sent
-        self.left = False
+        self._outgoing_head = head  # the request headers to forward
+        has_request_body = fields.chunked or fields.length > 0
+        self._body = RequestBody(fields, worker) if has_request_body else None
+        self._state = _CONNECTING
+        self._counted_active = False  # included in `LiveUpstream.active`
+        self._continue_sent = False  # 100 Continue has been sent
+        self.client_half_closed = False
         self.deadline = NEVER
         # State across attempts.
         self.tries = []
         self._retrying = False
         # State of the current attempt.
         self._endpoint: LiveEndpoint | None = None
-        self._waiting: Waiting | None = None
-        self._connecting: Awaited | None = None
-        self._backend: Backend | None = None
-        self._written = False
+        self._queue_entry: QueuedRequest | None = None
+        self._connecting: PendingConnect | None = None
+        self._backend: BackendStream | None = None
+        self._request_sent = False
         self.reused = False
-        self.started = self._try_started = started
+        self.started = self._attempt_started = started
         self.status = 0
         self.bytes_in = 0
         self.bytes_out = 0
@@ -214,41 +214,42 @@ class Exchange(RunningExchange):
         self.first_byte_s = None
         self.cache = ""
 
-    # 1. Entry points: `look` and `start`, `serve` for a local origin, `answer` for a local reply.
+    # 1. Entry points: `dispatch` and `start`, `serve_locally` for a local origin, `respond` for a
+    # local reply.
 
-    def look(
+    def dispatch(
         self,
         key: bytes,
         preferred: LiveEndpoint | None = None,
-        barred: Sequence[LiveEndpoint] = (),
+        excluded: Sequence[LiveEndpoint] = (),
         now: float = 0.0,
     ) -> None:
         """Try the route's static files, then its cache, and otherwise call `start`."""
-        if not self._route.looks:
-            self.start(key, preferred, barred, now)
+        if not self._route.has_files_or_cache:
+            self.start(key, preferred, excluded, now)
             return
         self._key = key
         self._preferred = preferred
-        self.barred = barred
+        self.excluded = excluded
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
         files = self._route.files
-        if files is None or not files(self, self._outgoing.target):
-            self.look_again(now or self.started)
+        if files is None or not files(self, self._outgoing_head.target):
+            self.try_cache_or_proxy(now or self.started)
 
-    def look_again(self, now: float) -> None:
+    def try_cache_or_proxy(self, now: float) -> None:
         self._backend = None
-        self._step = _CONNECTING
+        self._state = _CONNECTING
         cache = self._route.cache
         if cache is None or not cache(self, now):
-            self.start(self._key, self._preferred, self.barred, now)
+            self.start(self._key, self._preferred, self.excluded, now)
 
     def start(
         self,
         key: bytes,
         preferred: LiveEndpoint | None = None,
-        barred: Sequence[LiveEndpoint] = (),
+        excluded: Sequence[LiveEndpoint] = (),
         now: float = 0.0,
     ) -> None:
         """
@@ -257,204 +258,214 @@ class Exchange(RunningExchange):
         Args:
             key: The hash key, for hash load balancing.
             preferred: The endpoint to use for the first attempt.
-            barred: Endpoints that must not receive the request.
+            excluded: Endpoints that must not receive the request.
             now: Monotonic time, or 0 for the request's arrival time. Pass it if the request has
                 been delayed, so that the delay is not attributed to a backend.
         """
         assert self.upstream is not None, "internal error: the route has no upstream"
         upstream = self._upstream = self.upstream
         upstream.active += 1
-        self._counted = True
+        self._counted_active = True
         self._key = key
         self._preferred = preferred
-        self.barred = self._tried = barred
+        self.excluded = self._tried = excluded
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
         limits = upstream.policy.buffer
         if limits is not None and limits.response:
-            self.arrange(*self.stages, BufferedResponse(self, self._client, limits))
+            self.set_filters(*self.filters, BufferedResponse(self, self._client, limits))
         if self._body is None:
-            self._pick(now or self.started)
+            self._pick_endpoint(now or self.started)
         else:
             self._start_with_body(self._body, now or self.started)
 
-    def serve(self, origin: Backend) -> None:
+    def serve_locally(self, origin: BackendStream) -> None:
         if self._body is not None:
-            self._body.gathering = False
+            self._body.collecting = False
         self._backend = origin
-        self._step = _SENT
-        origin.begin(self, self._outgoing, b"", b"", None, monotonic())
+        self._state = _SENT
+        origin.send_request(self, self._outgoing_head, b"", b"", None, monotonic())
 
     def _start_with_body(self, body: RequestBody, now: float) -> None:
-        limit, fields = self._route.body_max, self._outgoing.fields
+        limit, fields = self._route.body_max, self._outgoing_head.fields
         if limit is not None and fields.length > limit:
-            self._refuse_body(limit)
+            self._reject_large_body(limit)
             return
         if self._upstream.policy.protocol == HTTP2:
-            body.gathering = False  # HTTP/2 needs no length, and gRPC may stream both ways.
+            body.collecting = False  # HTTP/2 needs no length, and gRPC may stream both ways.
         if self._upstream.policy.buffer is not None:
-            body = self._body = buffered(self, body, self._outgoing, self._upstream.policy.buffer)
-        if body.gathering and not body.whole and fields.expects_continue and self.head.minor:
-            self._invite()  # A buffered request is forwarded without Expect.
-        if not body.gathering:
-            if self.inlet is None and not fields.chunked:  # Otherwise early data could end it.
-                self._client.give_early()
-            self._pick(now)
-        elif body.is_gathered(self.started):
-            self._send_gathered(body)
+            body = self._body = maybe_buffer_request(
+                self, body, self._outgoing_head, self._upstream.policy.buffer
+            )
+        if body.collecting and not body.complete and fields.expects_continue and self.head.minor:
+            self._send_continue()  # A buffered request is forwarded without Expect.
+        if not body.collecting:
+            if (
+                self.request_filter is None and not fields.chunked
+            ):  # Otherwise early data could end it.
+                self._client.deliver_early_body()
+            self._pick_endpoint(now)
+        elif body.is_collected(self.started):
+            self._send_collected_body(body)
         else:
-            self._client.release()  # Reading may have been paused for an async plugin hook.
-            if not body.until_whole:
-                self._client.await_silence()
+            self._client.resume_reading()  # Reading may have been paused for an async plugin hook.
+            if not body.collect_all:
+                self._client.watch_body_pause()
 
     # 2. The request body, which may arrive in any later state.
 
-    def request_data(self, payload: Octets, *, whole: bool) -> None:
+    def on_request_data(self, payload: BytesLike, *, end_stream: bool) -> None:
         self.bytes_in += len(payload)
-        if self.inlet is None:
-            self.forward_request_data(payload, whole=whole)
+        if self.request_filter is None:
+            self.forward_request_data(payload, end_stream=end_stream)
         else:
             data = payload if isinstance(payload, bytes) else bytes(payload)
-            self.inlet.request_data(data, whole=whole)
+            self.request_filter.on_request_data(data, end_stream=end_stream)
 
-    def forward_request_data(self, payload: Octets, *, whole: bool) -> None:
+    def forward_request_data(self, payload: BytesLike, *, end_stream: bool) -> None:
         """Forward request body data, or buffer it until a backend connection is available."""
         body, limit = self._body, self._route.body_max
         assert body is not None, "internal error: unexpected request body"
         if limit is not None and self.bytes_in > limit:
-            self._refuse_body(limit)
+            self._reject_large_body(limit)
             return
-        body.add(payload, whole=whole)
-        if whole and self._outgoing.fields.trailer and (trailers := self._client.trailers):
-            body.trailers = request_trailers(trailers, self.claimed)
-        if body.gathering:
-            if self._counted and body.is_gathered(self.started):
-                self._send_gathered(body)
+        body.add(payload, end_stream=end_stream)
+        if (
+            end_stream
+            and self._outgoing_head.fields.trailer
+            and (trailers := self._client.trailers)
+        ):
+            body.trailers = filter_request_trailers(trailers, self.plugin_headers)
+        if body.collecting:
+            if self._counted_active and body.is_collected(self.started):
+                self._send_collected_body(body)
         elif self._backend is not None:
-            body.send_on(payload, self._backend)
-        elif body.is_much:
-            self._client.hold()  # Pause reading until a backend is connected.
-        if whole and self.tunnels:
+            body.forward(payload, self._backend)
+        elif body.is_too_large:
+            self._client.pause_reading()  # Pause reading until a backend is connected.
+        if end_stream and self.is_tunnel:
             self._open_tunnel()
 
-    def bare_backend(self) -> asyncio.Transport | None:
+    def backend_splice_target(self) -> asyncio.Transport | None:
         backend, body = self._backend, self._body
-        if backend is None or self.inlet is not None or body is None or body.until_whole:
+        if backend is None or self.request_filter is not None or body is None or body.collect_all:
             return None
-        if self.tunnels:  # The tunnel opens once the request body is complete.
+        if self.is_tunnel:  # The tunnel opens once the request body is complete.
             return None
-        return None if self._endpoint is None or self.repeatable else backend.bare_transport()
+        return None if self._endpoint is None or self.is_retryable else backend.splice_target()
 
-    def request_passed(self, octets: int, untaken: bytes, *, whole: bool) -> None:
+    def on_request_spliced(self, size: int, unsent: bytes, *, end_stream: bool) -> None:
         body, backend = self._body, self._backend
         assert body is not None, "internal error: unexpected request body"
         assert backend is not None, "internal error: the request has no backend connection"
-        self.bytes_in += octets
-        body.passed(octets, whole=whole)
-        backend.send(untaken, body)
+        self.bytes_in += size
+        body.count_spliced(size, end_stream=end_stream)
+        backend.send_body(unsent, body)
 
-    def client_silent(self) -> None:
+    def on_client_pause(self) -> None:
         body = self._body
-        if body is None or not body.gathering:
+        if body is None or not body.collecting:
             if not self.bytes_in:
-                self._invite()
-        elif self._invited and not self.bytes_in and not body.is_gathered(self.started):
-            self._client.await_silence()  # The client has just been sent 100 Continue.
+                self._send_continue()
+        elif self._continue_sent and not self.bytes_in and not body.is_collected(self.started):
+            self._client.watch_body_pause()  # The client has just been sent 100 Continue.
         else:
-            self._send_gathered(body)
+            self._send_collected_body(body)
 
-    def _send_gathered(self, body: RequestBody) -> None:
-        body.gathering = False
-        length = body.size if body.whole else self._outgoing.fields.length
-        self._outgoing = counted(self._outgoing, length)
-        self._pick(monotonic())
+    def _send_collected_body(self, body: RequestBody) -> None:
+        body.collecting = False
+        length = body.size if body.complete else self._outgoing_head.fields.length
+        self._outgoing_head = with_body_length(self._outgoing_head, length)
+        self._pick_endpoint(monotonic())
 
-    def _invite(self) -> None:
+    def _send_continue(self) -> None:
         """Send 100 Continue, at most once and only before the final response."""
-        if not self._invited and self._step in (_CONNECTING, _SENT):
-            self._client.invite()  # Not counted in `bytes_out`, so a retry remains possible.
-            self._body_is_due()
+        if not self._continue_sent and self._state in (_CONNECTING, _SENT):
+            self._client.send_continue()  # Not counted in `bytes_out`, so a retry remains possible.
+            self._on_continue_sent()
 
-    def _body_is_due(self) -> None:
-        self._invited = True
-        self._client.invited()
-        if self._backend is not None and not self.is_whole:
-            self._backend.await_request()
+    def _on_continue_sent(self) -> None:
+        self._continue_sent = True
+        self._client.on_continue_sent()
+        if self._backend is not None and not self.request_complete:
+            self._backend.suspend_timeout()
 
-    def _refuse_body(self, limit: int) -> None:
-        self._client.met_limit("body_max")
+    def _reject_large_body(self, limit: int) -> None:
+        self._client.count_limit_hit("body_max")
         detail = f"the request body exceeds route.{self.route_name}.body_max ({limit} bytes)"
         self.end_early(Reply(413, "too_large", detail))
 
     @property
-    def is_whole(self) -> bool:
-        return self._body is None or self._body.whole
+    def request_complete(self) -> bool:
+        return self._body is None or self._body.complete
 
     @property
-    def body_held(self) -> int:
-        return 0 if self._body is None else self._body.held
+    def buffered_body_bytes(self) -> int:
+        return 0 if self._body is None else self._body.memory_bytes
 
     @property
-    def body_unsent(self) -> int:
-        return 0 if self._backend is None else self._backend.unsent
+    def unsent_body_bytes(self) -> int:
+        return 0 if self._backend is None else self._backend.unsent_bytes
 
     @property
-    def reads_ahead(self) -> bool:
-        return self.worker.room > 0 and self._client.reads_ahead
+    def can_read_ahead(self) -> bool:
+        return self.worker.buffer_budget > 0 and self._client.can_read_ahead
 
-    def hold_request(self) -> None:
-        if not self.is_whole or self.tunnels:
-            self._client.hold()
+    def pause_request(self) -> None:
+        if not self.request_complete or self.is_tunnel:
+            self._client.pause_reading()
 
-    def release_request(self) -> None:
+    def resume_request(self) -> None:
         body, backend = self._body, self._backend
-        if body is None or backend is None or body.go_on(backend):
-            self._client.release()
+        if body is None or backend is None or body.flush_to(backend):
+            self._client.resume_reading()
 
-    def buffer_moved(self) -> None:
+    def on_buffer_progress(self) -> None:
         body = self._body
-        if body is None or not body.gathering:
+        if body is None or not body.collecting:
             if self._backend is not None:
-                self.release_request()
-        elif body.is_gathered(self.started):
-            self._send_gathered(body)
+                self.resume_request()
+        elif body.is_collected(self.started):
+            self._send_collected_body(body)
         else:
-            self._client.release()
+            self._client.resume_reading()
 
     # 3. CONNECTING: select an endpoint and get a connection to it.
 
-    def _pick(self, now: float) -> None:
+    def _pick_endpoint(self, now: float) -> None:
         """Select the endpoint for the first attempt."""
-        upstream, endpoint, logins = self._upstream, self._preferred, self._client.logins
-        if logins is not None:
-            own = logins.endpoint(upstream)
-            if own is not None and own not in self.barred:  # A plugin may have excluded it.
-                endpoint = own
-        if upstream.trials and endpoint is None and not self.barred:
-            safe = self.is_whole and self.repeatable
+        upstream, endpoint, pinned = self._upstream, self._preferred, self._client.pinned
+        if pinned is not None:
+            pinned_endpoint = pinned.pinned_endpoint(upstream)
+            if (
+                pinned_endpoint is not None and pinned_endpoint not in self.excluded
+            ):  # A plugin may have excluded it.
+                endpoint = pinned_endpoint
+        if upstream.trials and endpoint is None and not self.excluded:
+            safe = self.request_complete and self.is_retryable
             endpoint = upstream.pick_trial(now, safe=safe)
         if endpoint is None:
-            endpoint = upstream.pick(self.barred, self._key, now)
+            endpoint = upstream.pick(self.excluded, self._key, now)
         if endpoint is None:
-            self._wait(upstream, now)
+            self._enqueue(upstream, now)
         else:
-            upstream.take(endpoint)
-            self._use(endpoint, now)
+            upstream.start_attempt(endpoint)
+            self._start_attempt(endpoint, now)
 
-    def _wait(self, upstream: LiveUpstream, now: float) -> None:
+    def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if the endpoints are at their concurrency limit, or else return 503."""
-        self._waiting = upstream.wait(self, self._key, now)
-        if self._waiting is None:
-            self.answer(NO_BACKEND)
+        self._queue_entry = upstream.enqueue(self, self._key, now)
+        if self._queue_entry is None:
+            self.respond(NO_BACKEND)
 
-    def admitted(self, endpoint: LiveEndpoint, now: float) -> None:
+    def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
         self._leave_queue()
-        self._use(endpoint, now)
+        self._start_attempt(endpoint, now)
 
-    def queue_timed_out(self) -> None:
+    def on_queue_timeout(self) -> None:
         self._leave_queue()
-        self.answer(
+        self.respond(
             Reply(
                 503,
                 "queue_timeout",
@@ -463,170 +474,180 @@ class Exchange(RunningExchange):
         )
 
     def _leave_queue(self) -> None:
-        place, self._waiting = self._waiting, None
-        if place is not None:
-            self._upstream.leave_queue(place)
+        entry, self._queue_entry = self._queue_entry, None
+        if entry is not None:
+            self._upstream.leave_queue(entry)
 
-    def _use(self, endpoint: LiveEndpoint, now: float, *, fresh: bool = False) -> None:
+    def _start_attempt(self, endpoint: LiveEndpoint, now: float, *, fresh: bool = False) -> None:
         """Start an attempt on `endpoint`. If `fresh` is set, do not reuse an idle connection."""
-        self._step = _CONNECTING
+        self._state = _CONNECTING
         self._endpoint = endpoint
         self.backend_key = endpoint.key
         self.endpoint_name = endpoint.name
-        self._try_started = now
-        pool, opening = endpoint.pool, ANY
-        if pool.particular:
-            opening = self._opening(endpoint)
+        self._attempt_started = now
+        pool, pool_key = endpoint.pool, DEFAULT_KEY
+        if pool.is_keyed:
+            pool_key = self._pool_key(endpoint)
         if not fresh:
-            if pool.particular or now < pool.wary_until or self._client.logins is not None:
-                connection = self._choose(endpoint, opening, now)
+            if pool.is_keyed or now < pool.avoid_race_until or self._client.pinned is not None:
+                connection = self._find_idle_connection(endpoint, pool_key, now)
             else:
-                connection = pool.take(now)
+                connection = pool.acquire(now)
             if connection is not None:
                 self.reused = True
-                self._send(connection, now)
+                self._send_request(connection, now)
                 return
         self.reused = False
-        self._connecting = pool.connect(self, opening)
+        self._connecting = pool.connect(self, pool_key)
         if self._connecting is None:
-            self._leave_endpoint(endpoint, "resource_limited", now, _NOBODY)
-            self.answer(
+            self._end_attempt(endpoint, "resource_limited", now, _NEUTRAL)
+            self.respond(
                 Reply(503, "resource_limited", "too many pending connections to the backend")
             )
 
-    def _opening(self, endpoint: LiveEndpoint) -> Opening:
+    def _pool_key(self, endpoint: LiveEndpoint) -> PoolKey:
         """Return the PROXY header and SNI name that this request's connection must use."""
         pool, header, name = endpoint.pool, b"", ""
         if pool.send_proxy:
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
-        if pool.by_host:
-            asked = self._outgoing.fields.host
-            name = site_in(host_for(self._upstream.host_header, asked, endpoint.authority))
-        return Opening(header, name)
+        if pool.sni_from_host:
+            original_host = self._outgoing_head.fields.host
+            name = sni_from_host(
+                upstream_host(self._upstream.host_header, original_host, endpoint.authority)
+            )
+        return PoolKey(header, name)
 
-    def _choose(self, endpoint: LiveEndpoint, opening: Opening, now: float) -> Backend | None:
-        """Return a suitable idle connection, or None. This is the slow path of `Pool.take`."""
-        pool, logins = endpoint.pool, self._client.logins
-        if logins and (connection := logins.take(self._upstream, endpoint, opening, now)):
+    def _find_idle_connection(
+        self, endpoint: LiveEndpoint, pool_key: PoolKey, now: float
+    ) -> BackendStream | None:
+        """Return a suitable idle connection, or None. This is the slow path of `Pool.acquire`."""
+        pool, pinned = endpoint.pool, self._client.pinned
+        if pinned and (connection := pinned.acquire(self._upstream, endpoint, pool_key, now)):
             return connection
-        return pool.take_of(opening, now, calm=now < pool.wary_until and not self.repeatable)
+        return pool.acquire_matching(
+            pool_key, now, avoid_race=now < pool.avoid_race_until and not self.is_retryable
+        )
 
-    def connected(self, connection: Backend, seconds: float) -> None:
+    def on_connected(self, connection: BackendStream, seconds: float) -> None:
         self._connecting = None
         self.connect_s = seconds
         self.worker.meters.observe(self._route.connect_seconds, seconds)
-        self._send(connection, monotonic())
+        self._send_request(connection, monotonic())
 
-    def connect_failed(self, failure: Failure, detail: str) -> None:
+    def on_connect_failed(self, failure: Failure, detail: str) -> None:
         self._connecting = None
-        self.backend_failed(failure, detail)
+        self.on_backend_failure(failure, detail)
 
     # 4. SENT: send the request and wait for the response.
 
-    def _send(self, connection: Backend, now: float) -> None:
+    def _send_request(self, connection: BackendStream, now: float) -> None:
         upstream, endpoint = self._upstream, self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         self._backend = connection
-        self._step = _SENT
-        self._written = True
-        head, body = self._outgoing, self._body
-        host = host_for(upstream.host_header, head.fields.host, endpoint.authority)
+        self._state = _SENT
+        self._request_sent = True
+        head, body = self._outgoing_head, self._body
+        host = upstream_host(upstream.host_header, head.fields.host, endpoint.authority)
         via = self.worker.via
-        if not upstream.plain:
-            head, via = self._by_policy(upstream.policy, head, via)
-        connection.begin(self, head, host, via, body, now)
-        if self._client.clogged:
+        if not upstream.default_headers:
+            head, via = self._apply_header_policy(upstream.policy, head, via)
+        connection.send_request(self, head, host, via, body, now)
+        if self._client.write_paused:
             self.pause_response()
-        if body is not None and not body.last and not connection.clogged:
-            self.release_request()
+        if body is not None and not body.is_last_chunk and not connection.write_paused:
+            self.resume_request()
             if head.fields.expects_continue and head.minor:
-                self._client.await_silence()  # Many backends never send 100 Continue.
+                self._client.watch_body_pause()  # Many backends never send 100 Continue.
 
-    def _by_policy(
+    def _apply_header_policy(
         self, policy: Upstream, head: RequestHead, via: bytes
     ) -> tuple[RequestHead, bytes]:
         """Return the headers and Via name after applying `underscores_in_headers` and `via`."""
         if policy.underscores_in_headers:
-            head = with_underscored(head, self.claimed)
+            head = with_underscore_headers(head, self.plugin_headers)
         return head, via if policy.via else b""
 
     @property
-    def tunnel_s(self) -> float:
+    def tunnel_timeout_s(self) -> float:
         return self._upstream.policy.timeouts.tunnel
 
-    def brought_page(self) -> None:
-        self._upstream.has_pages = True
+    def mark_non_grpc_upstream(self) -> None:
+        self._upstream.serves_non_grpc = True
 
-    def interim(self, head: ResponseHead) -> None:
-        invites = head.status == 100
-        if invites and self._invited:
+    def on_interim_response(self, head: ResponseHead) -> None:
+        is_continue = head.status == 100
+        if is_continue and self._continue_sent:
             return
         if self.head.minor:
             self.bytes_out += self._client.send_interim(head)
-            if self._client.clogged:
+            if self._client.write_paused:
                 # `pause_response` lets a cache fetch continue, but 1xx responses must not pile up.
                 self.pause_backend()
-                for stage in self.stages:
-                    stage.fetch_paused()
-        if invites:
-            self._body_is_due()
+                for stage in self.filters:
+                    stage.on_fetch_paused()
+        if is_continue:
+            self._on_continue_sent()
 
     # 5. RESPONDING: once the response headers are accepted, the request cannot be retried.
 
-    def response_started(
-        self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
+    def on_response_head(
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
-        self.verdict = head.verdict
-        if self.verdict != 200 and self._endpoint is not None and self._asks_again(head, now):
+        self.effective_status = head.effective_status
+        if (
+            self.effective_status != 200
+            and self._endpoint is not None
+            and self._retry_on_status(head, now)
+        ):
             return
-        self.first_byte_s = now - self._try_started
+        self.first_byte_s = now - self._attempt_started
         if self._body is not None:
-            self._body.forget()
-        if self.stages:
-            self.stages[0].send_head(head, body, payload, now)
+            self._body.discard()
+        if self.filters:
+            self.filters[0].send_head(head, body, payload, now)
         else:
             self.send_head(head, body, payload, now)
 
     def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
-        self._step = _RESPONDING
+        self._state = _RESPONDING
         self.status = head.status
         self.bytes_out += self._client.send_head(self.head, head, body, payload)
         self.body_out = len(payload)
-        if self._client.clogged:
+        if self._client.write_paused:
             self.pause_response()
 
-    def response_continued(self, payload: Octets) -> None:
-        if self.stages:
-            self.stages[0].send_data(payload)
+    def on_response_data(self, payload: BytesLike) -> None:
+        if self.filters:
+            self.filters[0].send_data(payload)
         else:
             self.send_data(payload)
 
-    def send_data(self, payload: Octets) -> None:
+    def send_data(self, payload: BytesLike) -> None:
         self.bytes_out += self._client.send_data(payload)
         self.body_out += len(payload)
 
-    def bare_client(self) -> asyncio.Transport | None:
-        return None if self.stages else self._client.bare_transport()
+    def client_splice_target(self) -> asyncio.Transport | None:
+        return None if self.filters else self._client.splice_target()
 
-    def response_passed(self, octets: int) -> None:
-        self.bytes_out += octets
-        self.body_out += octets
+    def on_response_spliced(self, size: int) -> None:
+        self.bytes_out += size
+        self.body_out += size
 
     def pause_response(self) -> None:
-        if self.unanswered:  # The stages have no body yet; `send_head` pauses them.
+        if self.awaiting_response:  # The stages have no body yet; `send_head` pauses them.
             if self._route.cache is None:  # Else other clients may be waiting for this response.
                 self.pause_backend()
-        elif not any(stage.pause() for stage in reversed(self.stages)):
+        elif not any(stage.pause() for stage in reversed(self.filters)):
             self.pause_backend()
 
     def resume_response(self) -> None:
-        if self.unanswered:
+        if self.awaiting_response:
             resumed = self.hooks is not None and self.hooks.holds_response
         else:
-            resumed = any(stage.resume() for stage in reversed(self.stages))
-        if not resumed and not self._client.clogged:
+            resumed = any(stage.resume() for stage in reversed(self.filters))
+        if not resumed and not self._client.write_paused:
             self.resume_backend()
 
     def pause_backend(self) -> None:
@@ -637,209 +658,231 @@ class Exchange(RunningExchange):
         if self._backend is not None:
             self._backend.resume_reading()
 
-    def trailed(self, trailers: bytes) -> None:
-        for status in field_values(b"\r\n" + trailers, b"grpc-status"):
-            self.verdict = status_of_call(status)
+    def on_response_trailers(self, trailers: bytes) -> None:
+        for status in header_values(b"\r\n" + trailers, b"grpc-status"):
+            self.effective_status = grpc_to_http_status(status)
 
-    def response_ended(self, now: float, *, reusable: bool) -> None:
-        if self._step is _DONE:
+    def on_response_end(self, now: float, *, reusable: bool) -> None:
+        if self._state is _DONE:
             return  # A plugin failed on a response that a local origin served synchronously.
         endpoint = self._endpoint
-        blame = _NOBODY if self.left else _WELL
+        fault = _NEUTRAL if self.client_half_closed else _SUCCESS
         if endpoint is not None:
-            if endpoint.in_a_row or self.verdict >= LOWEST_STATUS:
-                blame = self._judge_response(endpoint, now)
-            if now < self._upstream.missed.watching_until and self.verdict < 400:
-                self._note_deadline_met(endpoint, now)
-            reusable = reusable and self._leaves_clean(endpoint, now)
-        self._drop_backend("ok", now, reusable, blame)
-        if self.stages:
-            self.stages[0].send_end(now)
+            if endpoint.failure_streak or self.effective_status >= LOWEST_STATUS:
+                fault = self._classify_response(endpoint, now)
+            if now < self._upstream.missed_deadlines.watching_until and self.effective_status < 400:
+                self._record_deadline_met(endpoint, now)
+            reusable = reusable and self._is_safe_to_reuse(endpoint, now)
+        self._release_backend("ok", now, reusable, fault)
+        if self.filters:
+            self.filters[0].send_end(now)
         else:
             self.send_end(now)
 
-    def _judge_response(self, endpoint: LiveEndpoint, now: float) -> Blame:
+    def _classify_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
         """Classify the response status, and report it to outlier detection."""
-        blame = whose(self.verdict)
-        if self.verdict >= 500 and self._is_excused(endpoint, self.verdict, now):
-            blame = _NOBODY
-        self._upstream.judge(endpoint, blame, STATUS, now)
-        return blame
+        fault = classify_outcome(self.effective_status)
+        if self.effective_status >= 500 and self._is_client_deadline(
+            endpoint, self.effective_status, now
+        ):
+            fault = _NEUTRAL
+        self._upstream.record_outcome(endpoint, fault, STATUS, now)
+        return fault
 
-    def _is_excused(self, endpoint: LiveEndpoint, end: Failure | int, now: float) -> bool:
+    def _is_client_deadline(
+        self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
+    ) -> bool:
         """Whether an attempt failed only because of the deadline that its client had set."""
-        timeout = client_timeout(self.head.fields.kept)
-        if not is_missed(end, now - self._try_started, timeout):
+        timeout = client_timeout(self.head.fields.forwarded)
+        if not is_deadline_missed(outcome, now - self._attempt_started, timeout):
             return False
         path = self.target.partition(b"?")[0]
-        return self._upstream.missed.excuses(endpoint.id, path, timeout, now, end=end)
+        return self._upstream.missed_deadlines.is_miss_excused(
+            endpoint.id, path, timeout, now, outcome=outcome
+        )
 
-    def _note_deadline_met(self, endpoint: LiveEndpoint, now: float) -> None:
-        timeout = client_timeout(self.head.fields.kept)
+    def _record_deadline_met(self, endpoint: LiveEndpoint, now: float) -> None:
+        timeout = client_timeout(self.head.fields.forwarded)
         if timeout != NEVER:
-            self._upstream.missed.met(endpoint.id, self.target.partition(b"?")[0], timeout, now)
+            self._upstream.missed_deadlines.record_success(
+                endpoint.id, self.target.partition(b"?")[0], timeout, now
+            )
 
-    def _leaves_clean(self, endpoint: LiveEndpoint, now: float) -> bool:
+    def _is_safe_to_reuse(self, endpoint: LiveEndpoint, now: float) -> bool:
         """Whether the connection can be reused without risk of leftover request body bytes."""
         if self.bytes_in:
-            if self.method.upper() in WITHOUT_CONTENT:  # Many servers ignore the method's case.
+            if self.method.upper() in BODILESS_METHODS:  # Many servers ignore the method's case.
                 return False  # A backend that ignores the body would parse it as a request.
             if self.bytes_in > REPLAY_BYTES_MAX and self._backend is not None:
                 # A backend that has not read the whole body closes the connection now or, if it is
                 # busy, a little later. Delay reuse.
-                self._backend.rests_for = REST_S
-                if now < endpoint.pool.wary_until:
+                self._backend.reuse_delay_s = REUSE_DELAY_S
+                if now < endpoint.pool.avoid_race_until:
                     return False
-        return self._body is None or self._body.last
+        return self._body is None or self._body.is_last_chunk
 
     def send_end(self, now: float) -> None:
         self.bytes_out += self._client.send_end()
         self._finish("ok", now)
 
-    def keep_alive(self) -> None:
-        self._client.keep_alive()
+    def enable_tcp_keepalive(self) -> None:
+        self._client.enable_tcp_keepalive()
         if self._backend is not None:
-            self._backend.keep_alive()
+            self._backend.enable_tcp_keepalive()
 
     # Protocol upgrade: after a requested 101 response, bytes are tunnelled in both directions.
 
-    def switched(self, head: ResponseHead, payload: bytes, now: float) -> None:
+    def on_upgrade(self, head: ResponseHead, payload: bytes, now: float) -> None:
         assert self._backend is not None, "internal error: no response was received"
-        self._step = _RESPONDING
-        self.status = self.verdict = head.status
-        self.first_byte_s = now - self._try_started
-        self._backend.keep_alive()
+        self._state = _RESPONDING
+        self.status = self.effective_status = head.status
+        self.first_byte_s = now - self._attempt_started
+        self._backend.enable_tcp_keepalive()
         self.deadline = NEVER  # The tunnel has its own idle timeout.
-        self.arrange(Tunnel(self, self._backend, now))
-        if self.is_whole:  # Otherwise the request body must finish first (RFC 9110 7.8).
+        self.set_filters(Tunnel(self, self._backend, now))
+        if self.request_complete:  # Otherwise the request body must finish first (RFC 9110 7.8).
             self._open_tunnel()
-        self.bytes_out += self._client.send_switch(head)
+        self.bytes_out += self._client.send_upgrade(head)
         if payload:
-            self.response_continued(payload)
+            self.on_response_data(payload)
 
     def _open_tunnel(self) -> None:
         """Start passing the client's bytes to the tunnel."""
-        self.inlet = self.stages[0]
-        self._client.switch()
+        self.request_filter = self.filters[0]
+        self._client.start_tunnel()
 
     @property
-    def tunnels(self) -> bool:
-        return self.status == _SWITCHED
+    def is_tunnel(self) -> bool:
+        return self.status == _SWITCHING_PROTOCOLS
 
-    def client_ended(self) -> None:
-        for stage in self.stages:
-            stage.client_ended()
+    def on_tunnel_client_eof(self) -> None:
+        for stage in self.filters:
+            stage.on_tunnel_client_eof()
 
-    def say_goodbye(self) -> None:
-        for stage in self.stages:
-            stage.say_goodbye()
+    def send_websocket_close(self) -> None:
+        for stage in self.filters:
+            stage.send_websocket_close()
 
     # Failed attempts: retry, or send a local reply.
 
-    def backend_failed(self, failure: Failure, detail: str) -> None:
-        if self.stages:
-            self.stages[0].fail_try(failure, detail)
+    def on_backend_failure(self, failure: Failure, detail: str) -> None:
+        if self.filters:
+            self.filters[0].fail_attempt(failure, detail)
         else:
-            self.fail_try(failure, detail)
+            self.fail_attempt(failure, detail)
 
-    def fail_try(self, failure: Failure, detail: str) -> None:
+    def fail_attempt(self, failure: Failure, detail: str) -> None:
         endpoint = self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         now = monotonic()
-        if self.left:  # The client's half-close caused this, so the backend is not at fault.
+        if (
+            self.client_half_closed
+        ):  # The client's half-close caused this, so the backend is not at fault.
             self.status = self.status or 499
-            self._drop_backend("client_closed", now, reusable=False, blame=_NOBODY)
-            self._finish("client_closed", now, cut=True)
+            self._release_backend("client_closed", now, reusable=False, fault=_NEUTRAL)
+            self._finish("client_closed", now, abort=True)
             return
-        if self._is_excused(endpoint, failure, now):
+        if self._is_client_deadline(endpoint, failure, now):
             failure = Failure.DEADLINE
-        blame = self._judge_failure(endpoint, failure, now)
+        fault = self._classify_failure(endpoint, failure, now)
         self._backend = None
-        self._leave_endpoint(endpoint, failure.value, now, blame)
-        end = "backend_reset" if failure is Failure.STALE else failure.value
-        if self._step is _RESPONDING:
-            self._finish(end, now, cut=True)
+        self._end_attempt(endpoint, failure.value, now, fault)
+        outcome = "backend_reset" if failure is Failure.STALE else failure.value
+        if self._state is _RESPONDING:
+            self._finish(outcome, now, abort=True)
         elif not self._retry(failure, endpoint, now):
-            self.answer(Reply(ANSWERS.get(failure, 502), end, detail))
+            self.respond(Reply(FAILURE_STATUSES.get(failure, 502), outcome, detail))
 
-    def _judge_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Blame:
+    def _classify_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Fault:
         """Decide who is at fault for a failure, and count it unless the backend is excused."""
         if failure is Failure.STATUS:  # A retriable status is counted as a response.
-            return self._judge_response(endpoint, now)
-        backend, dialogue = self._backend, converses(self.head.fields.kept)
+            return self._classify_response(endpoint, now)
+        backend, streaming_rpc = self._backend, may_be_streaming_rpc(self.head.fields.forwarded)
         if failure is Failure.TLS:
-            strange = endpoint.pool.by_host  # The client chose the SNI name, which may be bogus.
+            unexpected = (
+                endpoint.pool.sni_from_host
+            )  # The client chose the SNI name, which may be bogus.
         else:
-            strange = not dialogue and not self._upstream.has_pages
-        stalled = not dialogue and backend is not None and backend.waited(now) < -ABANDONED_S
+            unexpected = not streaming_rpc and not self._upstream.serves_non_grpc
+        stalled = (
+            not streaming_rpc and backend is not None and backend.wait_time(now) < -ABANDONED_S
+        )
         kind = ERROR_KINDS.get(failure, "")
-        parted = backend is not None and backend.has_parted
-        blame = whose(failure, stalled=stalled, strange=strange, parted=parted)
-        if blame is not _NOBODY:
+        after_goaway = backend is not None and backend.has_got_goaway
+        fault = classify_outcome(
+            failure, stalled=stalled, unsupported=unexpected, crossed_goaway=after_goaway
+        )
+        if fault is not _NEUTRAL:
             self.worker.view[endpoint.errors[kind]] += 1
-            self._upstream.judge(endpoint, blame, kind, now)
-        return blame
+            self._upstream.record_outcome(endpoint, fault, kind, now)
+        return fault
 
     def _retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
         """Start or schedule a retry. Return False if the request cannot be retried."""
         upstream = self._upstream
-        answer = self._judge(failure, [each[2] for each in self.tries], now)
-        if answer is TryAgain.NO:
+        decision = self._decide_retry(failure, [each[2] for each in self.tries], now)
+        if decision is RetryDecision.NO:
             return False
-        if answer is TryAgain.YES and self._written and not self._retrying:
+        if decision is RetryDecision.YES and self._request_sent and not self._retrying:
             self._retrying = True
-            upstream.budget.take()
+            upstream.budget.acquire()
         tried = [*self._tried, endpoint]
         other = upstream.pick(tried, self._key, now)
         if other is None and failure is Failure.REFUSED:
             other = upstream.pick_ejected(tried)
-        if other is None and answer is TryAgain.ELSEWHERE:
+        if other is None and decision is RetryDecision.ELSEWHERE:
             return False
         if failure is not Failure.STALE:
             self._tried = tried  # A stale connection is no reason to avoid its backend.
         self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
-        self._written = False
+        self._request_sent = False
         if other is not None or failure is Failure.STALE:
-            upstream.take(other or endpoint)
-            self._use(other or endpoint, now, fresh=failure is Failure.STALE)
+            upstream.start_attempt(other or endpoint)
+            self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
         else:
-            self._step = _CONNECTING
+            self._state = _CONNECTING
             delay = self.worker.rng.uniform(*SAME_BACKEND_DELAY_S)
-            self.worker.loop.call_later(delay, self._try_again)
+            self.worker.loop.call_later(delay, self._retry_after_backoff)
         return True
 
-    def _judge(self, failure: Failure, ends: list[str], now: float) -> TryAgain:
-        """Apply the retry policy and budget. `ends` holds the outcome of each attempt so far."""
+    def _decide_retry(self, failure: Failure, outcomes: list[str], now: float) -> RetryDecision:
+        """
+        Apply the retry policy and budget. `outcomes` holds the outcome of each attempt so far.
+        """
         upstream = self._upstream
         retries = upstream.policy.retries
-        answer = judge(
+        decision = decide_retry(
             failure,
-            ends,
+            outcomes,
             retries.attempts,
-            wrote=self._written,
+            wrote=self._request_sent,
             idempotent=retries.non_idempotent or self.method in IDEMPOTENT,
             replayable=self._body is None or self._body.replayable,
-            begun=self.bytes_out > 0,
+            responded=self.bytes_out > 0,
         )
         # The retry budget limits duplicated work, so it does not apply to unsent requests.
-        if answer is TryAgain.YES and self._written and not self._retrying:
-            return TryAgain.YES if upstream.budget.allows(upstream.active, now) else TryAgain.NO
-        return answer
+        if decision is RetryDecision.YES and self._request_sent and not self._retrying:
+            return (
+                RetryDecision.YES
+                if upstream.budget.allows_retry(upstream.active, now)
+                else RetryDecision.NO
+            )
+        return decision
 
-    def _try_again(self) -> None:
+    def _retry_after_backoff(self) -> None:
         """Retry after the backoff delay. Endpoints that were already tried are eligible again."""
-        if self._step is not _CONNECTING or self._endpoint is not None:
+        if self._state is not _CONNECTING or self._endpoint is not None:
             return
         upstream = self._upstream
         now = monotonic()
-        endpoint = upstream.pick(self.barred, self._key, now)
+        endpoint = upstream.pick(self.excluded, self._key, now)
         if endpoint is None:
-            self._wait(upstream, now)
+            self._enqueue(upstream, now)
         else:
-            upstream.take(endpoint)
-            self._use(endpoint, now)
+            upstream.start_attempt(endpoint)
+            self._start_attempt(endpoint, now)
 
-    def _asks_again(self, head: ResponseHead, now: float) -> bool:
+    def _retry_on_status(self, head: ResponseHead, now: float) -> bool:
         """
         Discard the response and retry if necessary. Return True if it was discarded.
 
@@ -849,139 +892,148 @@ class Exchange(RunningExchange):
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
         assert endpoint is not None, "internal error: no response was received"
         assert backend is not None, "internal error: no response was received"
-        outgoing = self._outgoing
-        parts = self.verdict == 206 and is_of_another(outgoing.fields.kept, head.fields.kept)
-        if not parts and self.verdict not in upstream.passed_over:
+        outgoing = self._outgoing_head
+        range_mismatch = self.effective_status == 206 and if_range_mismatch(
+            outgoing.fields.forwarded, head.fields.forwarded
+        )
+        if not range_mismatch and self.effective_status not in upstream.retry_statuses:
             return False
-        ends = [*(each[2] for each in self.tries), Failure.STATUS.value]
-        timeout = client_timeout(self.head.fields.kept)
+        outcomes = [*(each[2] for each in self.tries), Failure.STATUS.value]
+        timeout = client_timeout(self.head.fields.forwarded)
         if (
-            not self.is_whole
-            or self.left  # Do not retry for a client that has left.
-            or is_missed(self.verdict, now - self._try_started, timeout)
-            or self._judge(Failure.STATUS, ends, now) is TryAgain.NO
+            not self.request_complete
+            or self.client_half_closed  # Do not retry for a client that has left.
+            or is_deadline_missed(self.effective_status, now - self._attempt_started, timeout)
+            or self._decide_retry(Failure.STATUS, outcomes, now) is RetryDecision.NO
         ):
             return False
-        if parts:
-            self._outgoing = with_fields(outgoing, wanting_all(outgoing.fields.kept))
+        if range_mismatch:
+            self._outgoing_head = with_headers(
+                outgoing, strip_range_headers(outgoing.fields.forwarded)
+            )
         elif upstream.pick([*self._tried, endpoint], self._key, now) is None:
             return False
         backend.close()
-        self.worker.view[endpoint.answers.slots[self.verdict // 100]] += 1
-        self.fail_try(Failure.STATUS, "the backend returned a retryable status")
+        self.worker.view[endpoint.responses.slots[self.effective_status // 100]] += 1
+        self.fail_attempt(Failure.STATUS, "the backend returned a retryable status")
         return True
 
     @property
-    def repeatable(self) -> bool:
+    def is_retryable(self) -> bool:
         retries, body = self._upstream.policy.retries, self._body
         return (retries.non_idempotent or self.method in IDEMPOTENT) and (
             body is None
             or (
-                body.stays and (body.whole or 0 <= self._outgoing.fields.length <= REPLAY_BYTES_MAX)
+                body.stays_replayable
+                and (body.complete or 0 <= self._outgoing_head.fields.length <= REPLAY_BYTES_MAX)
             )
         )
 
     # Early termination.
 
-    def client_left(self) -> None:
-        if self._backend is not None and not self.left:
+    def on_client_half_close(self) -> None:
+        if self._backend is not None and not self.client_half_closed:
             self._count_abandoned(monotonic())
-            self.left = True
-            self._backend.end_writing()
+            self.client_half_closed = True
+            self._backend.half_close()
 
-    def client_lost(self, end: str = "client_closed") -> None:
-        if self._step is _DONE:
+    def on_client_disconnect(self, outcome: str = "client_closed") -> None:
+        if self._state is _DONE:
             return
         if not self.status:
             self.status = 499
         now = monotonic()
-        if not self.left:
+        if not self.client_half_closed:
             self._count_abandoned(now)
-        self._drop_backend(end, now, reusable=False, blame=_NOBODY)
-        self._finish(end, now)
+        self._release_backend(outcome, now, reusable=False, fault=_NEUTRAL)
+        self._finish(outcome, now)
 
     def _count_abandoned(self, now: float) -> None:
         """Count an "abandoned" error if the client left after a long wait for the backend."""
-        if self._waited(now) > ABANDONED_S and self._endpoint is not None:
+        if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
 
-    def _waited(self, now: float) -> float:
+    def _backend_wait_s(self, now: float) -> float:
         """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""
-        if self._endpoint is None or not self.unanswered or may_be_late(self.head):
+        if self._endpoint is None or not self.awaiting_response or is_long_poll(self.head):
             return 0.0  # Long polls and streams routinely end when the client leaves or times out.
-        if self._client.clogged:
+        if self._client.write_paused:
             return 0.0  # The response may be there already: we are not reading it.
-        return now - self._try_started if self._backend is None else self._backend.waited(now)
+        return (
+            now - self._attempt_started if self._backend is None else self._backend.wait_time(now)
+        )
 
-    def client_stalled(self, end: str, detail: str) -> None:
-        self.end_early(Reply(408, end, detail))
+    def on_client_timeout(self, outcome: str, detail: str) -> None:
+        self.end_early(Reply(408, outcome, detail))
 
-    def malformed(self, detail: str) -> None:
+    def on_malformed_body(self, detail: str) -> None:
         self.end_early(Reply(400, "client_error", detail))
 
     def on_deadline(self, now: float) -> None:
         """Handle expiry of the route's `timeout`, which covers the whole request."""
         self.deadline = NEVER
-        if self._step is _DONE:  # Another timeout in the same tick has already ended the request.
+        if self._state is _DONE:  # Another timeout in the same tick has already ended the request.
             return
         # Blame the backend only if it used at least half of the timeout itself.
-        late = self._waited(now) >= self._route.timeout / 2
+        timed_out = self._backend_wait_s(now) >= self._route.timeout / 2
         detail = f"route.{self.route_name}.timeout expired"
-        self.end_early(Reply(504, "backend_timeout", detail), late=late)
+        self.end_early(Reply(504, "backend_timeout", detail), timed_out=timed_out)
 
-    def uses(self, endpoints: Container[LiveEndpoint]) -> bool:
+    def uses_endpoint(self, endpoints: Container[LiveEndpoint]) -> bool:
         return self._endpoint in endpoints
 
-    def ask_to_end(self) -> None:
-        self._client.end_after_this()
+    def on_soft_drain(self) -> None:
+        self._client.close_after_response()
 
-    def overdue(self) -> None:
+    def on_force_drain(self) -> None:
         self.end_early(Reply(503, "shutdown", "the upstream's drain.force expired"))
 
-    def watches_in_vain(self) -> None:
+    def end_grpc_health_watch(self) -> None:
         self.end_early(Reply(503, "shutdown", "the backend is not accepting new requests"))
 
-    def end_early(self, reply: Reply, *, late: bool = False) -> None:
-        if self._step is _DONE:
+    def end_early(self, reply: Reply, *, timed_out: bool = False) -> None:
+        if self._state is _DONE:
             return
         now = monotonic()
-        begun = self._step is _RESPONDING  # A 1xx response does not count.
-        self.say_goodbye()
-        blame = _NOBODY
-        if late and self._endpoint is not None:
-            blame = self._judge_failure(self._endpoint, Failure.TIMEOUT, now)
-        self._drop_backend(reply.outcome, now, reusable=False, blame=blame)
+        begun = self._state is _RESPONDING  # A 1xx response does not count.
+        self.send_websocket_close()
+        fault = _NEUTRAL
+        if timed_out and self._endpoint is not None:
+            fault = self._classify_failure(self._endpoint, Failure.TIMEOUT, now)
+        self._release_backend(reply.outcome, now, reusable=False, fault=fault)
         if begun:
-            self._finish(reply.outcome, now, cut=not self.tunnels)
+            self._finish(reply.outcome, now, abort=not self.is_tunnel)
         else:
-            self._client.end_after_this()
-            self.answer(reply)
+            self._client.close_after_response()
+            self.respond(reply)
 
-    def answer(self, reply: Reply) -> None:
+    def respond(self, reply: Reply) -> None:
         page = self.worker.error_pages.get((self.listener_name, reply.status))
         if page is not None and reply.body is None:
-            reply = on_page(reply, page, self.request_id.decode("latin-1"), self.upstream_name)
-        if not self.stages:
+            reply = render_error_page(
+                reply, page, self.request_id.decode("latin-1"), self.upstream_name
+            )
+        if not self.filters:
             self.send_reply(reply)
             return
-        self._step = _ANSWERING
+        self._state = _LOCAL_REPLY
         self._leave_queue()  # The request must no longer reach a backend.
         if self._body is not None:
-            self._body.gathering = False
-        self.stages[0].send_reply(reply)
+            self._body.collecting = False
+        self.filters[0].send_reply(reply)
 
     def send_reply(self, reply: Reply) -> None:
         self.status = reply.status
-        if ends_events(reply, self.head):
-            self._finish(reply.outcome, monotonic(), cut=True)
+        if would_stop_event_source(reply, self.head):
+            self._finish(reply.outcome, monotonic(), abort=True)
             return
         self.bytes_out += self._client.send_reply(reply, self.method)
-        self.body_out = len(body_of(reply)) if has_body(reply, self.method) else 0
+        self.body_out = len(reply_body(reply)) if has_body(reply, self.method) else 0
         self._finish(reply.outcome, monotonic())
 
     # 6. DONE: release resources, update metrics, and log.
 
-    def _drop_backend(self, end: str, now: float, reusable: bool, blame: Blame) -> None:
+    def _release_backend(self, outcome: str, now: float, reusable: bool, fault: Fault) -> None:
         """Release the backend connection to its pool or close it, and end the current attempt."""
         connecting, self._connecting = self._connecting, None
         if connecting is not None:
@@ -996,93 +1048,97 @@ class Exchange(RunningExchange):
         if endpoint is None:
             return
         if self.first_byte_s is not None:
-            endpoint.answers.add(self.verdict // 100, self.first_byte_s)
-        self._leave_endpoint(endpoint, end, now, blame)
+            endpoint.responses.add(self.effective_status // 100, self.first_byte_s)
+        self._end_attempt(endpoint, outcome, now, fault)
 
-    def keep_login(self, connection: Backend, now: float) -> None:
+    def pin_connection(self, connection: BackendStream, now: float) -> None:
         upstream, endpoint, client = self._upstream, self._endpoint, self._client
         assert endpoint is not None, "internal error: no backend was selected"
-        if client.logins is None:
-            client.logins = Logins()
-        client.logins.keep(upstream, endpoint, connection, now)
+        if client.pinned is None:
+            client.pinned = PinnedConnections()
+        client.pinned.pin(upstream, endpoint, connection, now)
 
-    def _leave_endpoint(self, endpoint: LiveEndpoint, end: str, now: float, blame: Blame) -> None:
-        """Record the end of an attempt. `end` is its outcome, as written to the access log."""
-        self.tries.append((endpoint.key, now - self._try_started, end, endpoint.place))
+    def _end_attempt(self, endpoint: LiveEndpoint, outcome: str, now: float, fault: Fault) -> None:
+        """Record the end of an attempt. `outcome` is its outcome, as written to the access log."""
+        self.tries.append(
+            (endpoint.key, now - self._attempt_started, outcome, endpoint.log_address)
+        )
         if self.hooks is not None:
-            self.hooks.tried(endpoint.key, end, self._try_started, now)
+            self.hooks.record_attempt(endpoint.key, outcome, self._attempt_started, now)
         self._endpoint = None
         seconds = self.first_byte_s
-        if blame is _WELL:
-            self._upstream.give_back(endpoint, seconds or 0.0, now)
-        elif blame is _NOBODY:
-            self._upstream.give_back(endpoint, 0.0, now)
+        if fault is _SUCCESS:
+            self._upstream.end_attempt(endpoint, seconds or 0.0, now)
+        elif fault is _NEUTRAL:
+            self._upstream.end_attempt(endpoint, 0.0, now)
         else:
-            self._upstream.keep_place(endpoint, seconds or now - self._try_started, now)
+            self._upstream.end_failed_attempt(endpoint, seconds or now - self._attempt_started, now)
 
-    def _finish(self, end: str, now: float, *, cut: bool = False) -> None:
-        """Count and log the request, and notify the client side. `cut` aborts the response."""
-        if self._step is _DONE:
-            raise OurError("internal error: the request was finished twice")
+    def _finish(self, outcome: str, now: float, *, abort: bool = False) -> None:
+        """Count and log the request, and notify the client side. `abort` aborts the response."""
+        if self._state is _DONE:
+            raise InternalError("internal error: the request was finished twice")
         hooks = self.hooks
         if hooks is not None:
-            hooks.ending()
-        self._step = _DONE
-        if self._waiting is not None:
+            hooks.cancel_pending()
+        self._state = _DONE
+        if self._queue_entry is not None:
             self._leave_queue()
         if self._route.timeout:
-            self.worker.deadlines.forget(self)
-        if self._counted:
+            self.worker.deadlines.unwatch(self)
+        if self._counted_active:
             self._upstream.active -= 1
             if self._retrying:
                 self._upstream.budget.retrying -= 1
             del self._upstream
         self._drop_body()
-        if self.stages:
-            self._close_stages()
-        self._record(end, now)
-        if cut:
-            self._client.cut()
+        if self.filters:
+            self._close_filters()
+        self._count_and_log(outcome, now)
+        if abort:
+            self._client.abort()
         else:
-            self._client.finished(now)
+            self._client.on_request_done(now)
         if hooks is not None:
             # Break the reference cycle, so that freeing does not need the garbage collector.
-            self.hooks = self.inlet = None
-            hooks.ended(end, now)
-        self._client = GONE
-        del self._route, self.head, self._outgoing
+            self.hooks = self.request_filter = None
+            hooks.run_finish_hooks(outcome, now)
+        self._client = NULL_CLIENT
+        del self._route, self.head, self._outgoing_head
         self.upstream = self._preferred = None
-        self._tried = self.barred = ()
+        self._tried = self.excluded = ()
         self._key = b""
 
-    def _close_stages(self) -> None:
-        for stage in self.stages:
+    def _close_filters(self) -> None:
+        for stage in self.filters:
             stage.close()
-        self.stages = ()
-        self.inlet = None
+        self.filters = ()
+        self.request_filter = None
 
     def _drop_body(self) -> None:
         body, self._body = self._body, None
         if body is not None:
             body.close()
 
-    def _record(self, end: str, now: float) -> None:
+    def _count_and_log(self, outcome: str, now: float) -> None:
         """Update the metrics and append the request to the access log."""
         worker, route = self.worker, self._route
         seconds = self.seconds = now - self.started
         route.add((self.method, self.status), seconds)
         route.bytes_in += self.bytes_in
         route.bytes_out += self.bytes_out
-        log, failed = worker.log, end != "ok" or self.status >= FAILED_STATUS
+        log, failed = worker.log, outcome != "ok" or self.status >= FAILED_STATUS
         if log is None and not failed:
             return
         self.ended = worker.wall_offset + now
-        self.end = end
-        self.octets = self.head.octets if worker.log_wants_head else b""
+        self.end = outcome
+        self.octets = self.head.raw if worker.log_wants_head else b""
         self.plugin = "" if self.hooks is None else self.hooks.plugin
         if failed:
             worker.failed.append(self)
-            if self.status >= FAILED_STATUS or (end.startswith("backend_") and not self.tunnels):
+            if self.status >= FAILED_STATUS or (
+                outcome.startswith("backend_") and not self.is_tunnel
+            ):
                 worker.count_failure(self)
         if log is not None:
             log.append(self)
@@ -1092,41 +1148,43 @@ class Exchange(RunningExchange):
     # Accessors and mutators for plugins and the cache.
 
     @property
-    def claimed(self) -> tuple[str, ...]:
+    def plugin_headers(self) -> tuple[str, ...]:
         return () if self.hooks is None else self.hooks.claimed
 
     @property
-    def logged_in(self) -> bool:
-        return self._client.logins is not None
+    def has_connection_auth(self) -> bool:
+        return self._client.pinned is not None
 
     @property
-    def outgoing(self) -> RequestHead:
-        return self._outgoing
+    def outgoing_head(self) -> RequestHead:
+        return self._outgoing_head
 
     def forwarded_head(self) -> RequestHead:
         upstream = self.upstream
-        if upstream is None or upstream.plain:
-            return self._outgoing
-        return self._by_policy(upstream.policy, self._outgoing, b"")[0]
+        if upstream is None or upstream.default_headers:
+            return self._outgoing_head
+        return self._apply_header_policy(upstream.policy, self._outgoing_head, b"")[0]
 
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
-        return host_for(
-            "keep" if upstream is None else upstream.host_header, self._outgoing.fields.host, ""
+        return upstream_host(
+            "keep" if upstream is None else upstream.host_header,
+            self._outgoing_head.fields.host,
+            "",
         )
 
-    def forwarded_lines(self) -> bytes:
-        upstream, head, via = self.upstream, self._outgoing, self.worker.via
-        if upstream is not None and not upstream.plain:
-            head, via = self._by_policy(upstream.policy, head, via)
-        return request_block(head, self.forwarded_host(), self.client_info, via)
+    def forwarded_header_lines(self) -> bytes:
+        upstream, head, via = self.upstream, self._outgoing_head, self.worker.via
+        if upstream is not None and not upstream.default_headers:
+            head, via = self._apply_header_policy(upstream.policy, head, via)
+        return build_request_headers(head, self.forwarded_host(), self.client_info, via)
 
     @property
-    def has_content(self) -> bool:
+    def has_body_or_upgrade(self) -> bool:
         return self._body is not None or bool(self.upgrade)
 
     @property
-    def place(self) -> tuple[str, str, str]:
+    def route_labels(self) -> tuple[str, str, str]:
         """The names of the listener, route and upstream."""
         return self.listener_name, self.route_name, self.upstream_name
 
@@ -1139,47 +1197,47 @@ class Exchange(RunningExchange):
         return () if self.upstream is None else self.upstream.usable_names()
 
     @property
-    def queued(self) -> bool:
-        return self._waiting is not None
+    def is_queued(self) -> bool:
+        return self._queue_entry is not None
 
     @property
     def has_backend(self) -> bool:
         return self._backend is not None
 
     @property
-    def unanswered(self) -> bool:
-        return self._step in (_CONNECTING, _SENT)
+    def awaiting_response(self) -> bool:
+        return self._state in (_CONNECTING, _SENT)
 
     @property
-    def goes_out(self) -> bool:
+    def has_upstream(self) -> bool:
         return self.upstream is not None
 
     @property
-    def over(self) -> bool:
-        return self._step is _DONE
+    def is_finished(self) -> bool:
+        return self._state is _DONE
 
-    def alter(self, head: RequestHead) -> None:
-        self._outgoing = head
+    def replace_request_head(self, head: RequestHead) -> None:
+        self._outgoing_head = head
         if self._body is not None:
             self._drop_body()
             self._body = RequestBody(head.fields, self.worker)
-        asked = self.head.fields.host
-        if self.client_info.host is None and head.fields.host != asked:
-            self.client_info = self.client_info.who_asked(asked)
+        original_host = self.head.fields.host
+        if self.client_info.host is None and head.fields.host != original_host:
+            self.client_info = self.client_info.with_original_host(original_host)
 
     def replace_body(self, data: bytes) -> None:
         """Replace the entire request body with `data`."""
         self._drop_body()
-        self._body = RequestBody(self._outgoing.fields, self.worker)
-        self._body.add(data, whole=True)
+        self._body = RequestBody(self._outgoing_head.fields, self.worker)
+        self._body.add(data, end_stream=True)
 
     def replace_response(self, reply: Reply, now: float) -> None:
         """Discard the backend's response and send `reply` instead."""
-        self.dismiss_backend(now)
-        self.answer(reply)
+        self.discard_response(now)
+        self.respond(reply)
 
-    def dismiss_backend(self, now: float) -> None:
-        blame = _NOBODY
+    def discard_response(self, now: float) -> None:
+        fault = _NEUTRAL
         if self._endpoint is not None:  # None for a local origin, or after a complete response.
-            blame = self._judge_response(self._endpoint, now)
-        self._drop_backend("ok", now, reusable=False, blame=blame)
+            fault = self._classify_response(self._endpoint, now)
+        self._release_backend("ok", now, reusable=False, fault=fault)

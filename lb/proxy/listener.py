@@ -14,23 +14,27 @@ from time import monotonic
 from typing import Any, Final
 
 from lb.http.local_reply import Reply
-from lb.proxy.clients.drain import Parting
+from lb.proxy.clients.drain import ConnectionDrainer
 from lb.proxy.clients.http1 import ClientConnection
-from lb.proxy.clients.idle_eviction import make_room, waiting
+from lb.proxy.clients.idle_eviction import accept_queue_length, evict_idle_connections
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
-from lb.proxy.server import SERVERS_A_QUEUE, ProxyServer
+from lb.proxy.server import SERVERS_PER_QUEUE, ProxyServer
 from lb.proxy.sockets.tls import TlsTransport
 
 BACKLOG: Final = 4096
 DRAIN_POLL_S: Final = 0.05
-IDLE_S: Final = 1.0  # Time allowed for idle clients to leave, if no other worker takes over.
-LAST_WORDS_S: Final = 0.5  # Time allowed for the final 503 responses to be sent.
-WAIT_S: Final = 1.0  # Time that clients over the connection limit wait before they get a 503.
-CROWD_PATIENCE: Final = 0.5  # Fraction of WAIT_S after which idle connections are evicted.
-ACCEPTED_A_TURN: Final = 32  # Connections per loop iteration, when accepting manually.
-REFUSED_A_TICK: Final = 64  # Limits the time that one tick spends rejecting clients.
+IDLE_GRACE_S: Final = 1.0  # Time allowed for idle clients to leave, if no other worker takes over.
+FINAL_FLUSH_S: Final = 0.5  # Time allowed for the final 503 responses to be sent.
+BACKLOG_WAIT_S: Final = (
+    1.0  # Time that clients over the connection limit wait before they get a 503.
+)
+EVICT_AFTER_FRACTION: Final = 0.5  # Fraction of WAIT_S after which idle connections are evicted.
+ACCEPT_BATCH: Final = 32  # Connections per loop iteration, when accepting manually.
+REJECT_BATCH: Final = 64  # Limits the time that one tick spends rejecting clients.
 
-Queue = tuple[str, int]  # an accept queue: the address as written in the config, and a worker slot
+AcceptQueue = tuple[
+    str, int
+]  # an accept queue: the address as written in the config, and a worker slot
 Servers = tuple[asyncio.Server, ...]  # for one queue; empty while accepting manually
 
 
@@ -45,22 +49,29 @@ class Listeners:
     def __init__(self, loop: asyncio.AbstractEventLoop, server: ProxyServer) -> None:
         self._loop = loop
         self._server = server
-        self._servers: dict[Queue, tuple[Servers, socket.socket]] = {}
-        self._full_since: dict[Queue, float] = {}  # queues that are throttled, and since when
-        self._watched: set[Queue] = set()  # throttled queues that are being accepted manually
-        self._opening: set[asyncio.Task[None]] = set()  # little more than ACCEPTED_A_TURN
-        self._coming: Counter[str] = Counter()  # accepted but not yet counted, per listener
-        self._looking = False
+        self._servers: dict[AcceptQueue, tuple[Servers, socket.socket]] = {}
+        self._throttled_since: dict[
+            AcceptQueue, float
+        ] = {}  # queues that are throttled, and since when
+        self._manual_queues: set[AcceptQueue] = (
+            set()
+        )  # throttled queues that are being accepted manually
+        self._tasks: set[asyncio.Task[None]] = set()  # little more than ACCEPT_BATCH
+        self._pending: Counter[str] = Counter()  # accepted but not yet counted, per listener
+        self._accept_scheduled = False
         meters, worker = server.worker.meters, server.worker.worker
         self._view = meters.view
-        self._paused = meters.gauge("lb_worker_accept_paused", worker=str(worker))
-        server.on_full, server.on_gone = self._full, self._gone
-        self._crowded_since: dict[str, float] = {}  # listeners with clients in the backlog
-        server.worker.deadlines.every_tick(self._make_room)
-        server.worker.deadlines.every_tick(self._let_in)
+        self._paused_gauge = meters.gauge("lb_worker_accept_paused", worker=str(worker))
+        server.on_limit_reached, server.on_client_closed = (
+            self._on_limit_reached,
+            self._schedule_accept,
+        )
+        self._backlog_since: dict[str, float] = {}  # listeners with clients in the backlog
+        server.worker.deadlines.every_tick(self._evict_idle)
+        server.worker.deadlines.every_tick(self._accept_throttled)
 
     @property
-    def live(self) -> int:
+    def connection_count(self) -> int:
         """The number of open client connections."""
         return len(self._server.clients)
 
@@ -71,14 +82,14 @@ class Listeners:
             return
         sock.setblocking(False)
         sock.listen(BACKLOG)  # A socket that was added by an upgrade is not yet listening.
-        if self._has_plenty(address):
-            self._servers[address, slot] = (await self._serve(address, sock), sock)
+        if self._has_headroom(address):
+            self._servers[address, slot] = (await self._start_servers(address, sock), sock)
         else:
             self._servers[address, slot] = ((), sock)
-            self._full_since[address, slot] = monotonic()
-            self._let_in(monotonic())
+            self._throttled_since[address, slot] = monotonic()
+            self._accept_throttled(monotonic())
 
-    async def _serve(self, address: str, sock: socket.socket) -> Servers:
+    async def _start_servers(self, address: str, sock: socket.socket) -> Servers:
         """
         Start event loop servers that accept on `sock`.
 
@@ -91,15 +102,15 @@ class Listeners:
 
         unix = sock.family == socket.AF_UNIX
         create: Any = self._loop.create_unix_server if unix else self._loop.create_server
-        more: dict[str, Any] = {"backlog": BACKLOG}
+        options: dict[str, Any] = {"backlog": BACKLOG}
         if unix:  # Since Python 3.13, the first worker to close would unlink the socket file.
-            more["cleanup_socket"] = False
+            options["cleanup_socket"] = False
         return tuple(
-            [await create(accept, sock=sock.dup(), **more) for _ in range(SERVERS_A_QUEUE)]
+            [await create(accept, sock=sock.dup(), **options) for _ in range(SERVERS_PER_QUEUE)]
         )
 
     async def close(
-        self, address: str, slot: int, *, for_good: bool = True, followed: bool = False
+        self, address: str, slot: int, *, permanent: bool = True, has_successor: bool = False
     ) -> None:
         """
         Stop accepting on a queue, without closing established connections.
@@ -109,223 +120,236 @@ class Listeners:
         Args:
             address: The address as written in the config.
             slot: The worker slot that owns the queue.
-            for_good: No other process will accept on this socket. New connections are blocked, and
+            permanent: No other process will accept on this socket. New connections are blocked, and
                 existing ones end with `Connection: close`.
-            followed: Another worker already accepts on this socket. The backlog is left to it,
+            has_successor: Another worker already accepts on this socket. The backlog is left to it,
                 because it might exceed this worker's limits.
         """
-        found = self._servers.pop((address, slot), None)
-        if found is None:
+        entry = self._servers.pop((address, slot), None)
+        if entry is None:
             return
-        servers, sock = found
-        if for_good:
-            _let_nobody_in(sock)
-        self._leave_to_server((address, slot), sock)
-        _close_all(servers)
-        if not followed:
+        servers, sock = entry
+        if permanent:
+            _drop_new_syns(sock)
+        self._stop_throttling((address, slot), sock)
+        _close_servers(servers)
+        if not has_successor:
             await asyncio.sleep(0)  # Allow pending handshakes to reach the backlog.
-            await self._accept_rest(address, sock, endless=not for_good)
+            await self._accept_backlog(address, sock, single_pass=not permanent)
         sock.close()
-        if for_good and not any(served == address for served, _ in self._servers):
+        if permanent and not any(served == address for served, _ in self._servers):
             for client in tuple(self._server.clients):
                 if client.address == address:
                     client.draining = True
 
-    async def drain(self, seconds: float, *, followed: bool = False) -> None:
+    async def drain(self, seconds: float, *, has_successor: bool = False) -> None:
         """Stop accepting, give in-flight requests `seconds` to finish, then abort the rest."""
         for address, slot in tuple(self._servers):
-            await self.close(address, slot, for_good=False, followed=followed)
+            await self.close(address, slot, permanent=False, has_successor=has_successor)
         # If no worker takes over, waiting for idle connections would only prolong the outage.
-        idle = seconds if followed else min(seconds, IDLE_S)
-        await self._let_finish(seconds, idle)
-        await self.end_the_rest("node.drain_timeout expired")
+        idle = seconds if has_successor else min(seconds, IDLE_GRACE_S)
+        await self._wait_for_clients(seconds, idle)
+        await self.abort_remaining("node.drain_timeout expired")
 
-    def say_goodbye(self, seconds: float) -> None:
+    def start_closing_clients(self, seconds: float) -> None:
         """Keep accepting, but close client connections gracefully over the next `seconds`."""
-        self._server.leaving = True
+        self._server.shutting_down = True
         if seconds:
-            self._spawn(self._let_finish(seconds, seconds, inf))
+            self._spawn(self._wait_for_clients(seconds, seconds, inf))
 
-    async def end_the_rest(self, why: str) -> None:
+    async def abort_remaining(self, reason: str) -> None:
         """
-        Return 503 with the reason `why` for unanswered requests, then abort all connections.
+        Return 503 with the reason `reason` for unanswered requests, then abort all connections.
 
         The 503 matters because wget, libcurl, Java's HttpURLConnection and other clients resend a
         request, even a POST, if the connection closes without a response.
         """
         clients = tuple(self._server.clients)
-        unanswered = [each for client in clients for each in client.exchanges if each.unanswered]
-        for exchange in unanswered:
-            exchange.end_early(Reply(503, "shutdown", why))
-        if unanswered:
-            await self._let_finish(LAST_WORDS_S, LAST_WORDS_S)
+        pending = [
+            each for client in clients for each in client.exchanges if each.awaiting_response
+        ]
+        for exchange in pending:
+            exchange.end_early(Reply(503, "shutdown", reason))
+        if pending:
+            await self._wait_for_clients(FINAL_FLUSH_S, FINAL_FLUSH_S)
         for client in tuple(self._server.clients):
             client.kill("shutdown")
 
-    async def _let_finish(self, seconds: float, idle: float, tunnels: float = 0.0) -> None:
+    async def _wait_for_clients(self, seconds: float, idle: float, tunnels: float = 0.0) -> None:
         """
-        Wait up to `seconds` for clients to leave (see `Parting`). `tunnels=0` means `seconds`.
+        Wait up to `seconds` for clients to leave (see `ConnectionDrainer`). `tunnels=0` means
+        `seconds`.
         """
         now = monotonic()
-        until, parting = now + seconds, Parting(now, idle, tunnels or seconds)
+        until, drainer = now + seconds, ConnectionDrainer(now, idle, tunnels or seconds)
         while self._server.clients and now < until:
-            parting.go_on(tuple(self._server.clients), now)
+            drainer.close_due_connections(tuple(self._server.clients), now)
             await asyncio.sleep(DRAIN_POLL_S)
             now = monotonic()
 
     # Throttling at connection and descriptor limits.
 
-    def _full(self, listener: str) -> None:
+    def _on_limit_reached(self, listener: str) -> None:
         """Throttle a listener that is at or near its limit, so that clients wait in the backlog."""
         # Deferred, because the loop's server is in the middle of accepting a connection.
         name_of = self._server.listener_name
         if any(
-            found[0] and name_of(queue[0]) == listener for queue, found in self._servers.items()
+            entry[0] and name_of(queue[0]) == listener for queue, entry in self._servers.items()
         ):
-            self._loop.call_soon(self._hold_back, listener)
+            self._loop.call_soon(self._throttle_listener, listener)
 
-    def _hold_back(self, listener: str) -> None:
-        self._cease({listener})
-        self._let_in(monotonic())
+    def _throttle_listener(self, listener: str) -> None:
+        self._stop_servers({listener})
+        self._accept_throttled(monotonic())
 
-    def _cease(self, listeners: Container[str] | None = None) -> None:
+    def _stop_servers(self, listeners: Container[str] | None = None) -> None:
         """Close the event loop servers of `listeners`, or of all listeners if it is None."""
         for queue, (servers, sock) in self._servers.items():
             if servers and (listeners is None or self._server.listener_name(queue[0]) in listeners):
-                _close_all(servers)  # These are duplicate descriptors, so the backlog survives.
+                _close_servers(servers)  # These are duplicate descriptors, so the backlog survives.
                 self._servers[queue] = ((), sock)
-                self._full_since[queue] = monotonic()
+                self._throttled_since[queue] = monotonic()
 
-    def _gone(self) -> None:
+    def _schedule_accept(self) -> None:
         """Schedule another accept pass, because a closed connection may have freed capacity."""
-        if self._full_since and not self._looking:
-            self._looking = True
-            self._loop.call_soon(self._look_again)
+        if self._throttled_since and not self._accept_scheduled:
+            self._accept_scheduled = True
+            self._loop.call_soon(self._run_accept_pass)
 
-    def _look_again(self) -> None:
-        self._looking = False
-        self._let_in(monotonic())
+    def _run_accept_pass(self) -> None:
+        self._accept_scheduled = False
+        self._accept_throttled(monotonic())
 
-    def _let_in(self, now: float) -> None:
+    def _accept_throttled(self, now: float) -> None:
         """
         Accept on throttled queues as capacity allows, and reject clients that waited too long.
         """
-        if self._server.descriptors.room <= 0:
-            self._cease()  # Without descriptors, a loop server would accept and close clients.
+        if self._server.fd_budget.capacity <= 0:
+            # Without descriptors, a loop server would accept and close clients.
+            self._stop_servers()
         # Servers on the listener's other addresses would use up the capacity computed below.
-        self._cease({self._server.listener_name(address) for address, _ in self._full_since})
-        held = 0
-        for queue, since in tuple(self._full_since.items()):
+        self._stop_servers(
+            {self._server.listener_name(address) for address, _ in self._throttled_since}
+        )
+        paused = 0
+        for queue, since in tuple(self._throttled_since.items()):
             _, sock = self._servers[queue]
             listener = self._server.listener_name(queue[0])
-            room = self._server.room(queue[0]) - self._coming[listener]
-            if room > 0:
+            capacity = self._server.free_connections(queue[0]) - self._pending[listener]
+            if capacity > 0:
                 # Move this queue to the end, for fairness between queues.
-                del self._full_since[queue]
-                self._full_since[queue] = now
-                emptied = self._accept_some(queue[0], sock, min(room, ACCEPTED_A_TURN))
-                if emptied and self._has_plenty(queue[0]):
-                    self._leave_to_server(queue, sock)
-                    self._spawn(self._reopen(queue, sock))
+                del self._throttled_since[queue]
+                self._throttled_since[queue] = now
+                emptied = self._accept_batch(queue[0], sock, min(capacity, ACCEPT_BATCH))
+                if emptied and self._has_headroom(queue[0]):
+                    self._stop_throttling(queue, sock)
+                    self._spawn(self._restart_servers(queue, sock))
                 else:
-                    self._watch(queue, sock)
+                    self._accept_manually(queue, sock)
                 continue
-            held += 1
-            if queue in self._watched:
-                self._watched.discard(queue)
+            paused += 1
+            if queue in self._manual_queues:
+                self._manual_queues.discard(queue)
                 self._loop.remove_reader(sock.fileno())
-            if now - since >= WAIT_S and self._server.descriptors.room > 0:
-                self._accept_some(queue[0], sock, REFUSED_A_TICK)
-        self._view[self._paused] = held
+            if now - since >= BACKLOG_WAIT_S and self._server.fd_budget.capacity > 0:
+                self._accept_batch(queue[0], sock, REJECT_BATCH)
+        self._view[self._paused_gauge] = paused
 
-    def _make_room(self, now: float) -> None:
+    def _evict_idle(self, now: float) -> None:
         """Evict idle connections from listeners whose backlog has waited too long."""
-        before, self._crowded_since = self._crowded_since, {}
+        before, self._backlog_since = self._backlog_since, {}
         server = self._server
-        for queue in self._full_since:
-            listener, wanted = server.listener_name(queue[0]), waiting(self._servers[queue][1])
+        for queue in self._throttled_since:
+            listener, wanted = (
+                server.listener_name(queue[0]),
+                accept_queue_length(self._servers[queue][1]),
+            )
             if not wanted:
                 continue
-            since = self._crowded_since[listener] = before.get(listener, now)
-            wanted -= max(0, server.room(queue[0]))
-            if wanted <= 0 or now - since < WAIT_S * CROWD_PATIENCE:
+            since = self._backlog_since[listener] = before.get(listener, now)
+            wanted -= max(0, server.free_connections(queue[0]))
+            if wanted <= 0 or now - since < BACKLOG_WAIT_S * EVICT_AFTER_FRACTION:
                 continue
-            if make_room(server.worker.deadlines.watched, listener, wanted):
+            if evict_idle_connections(server.worker.deadlines.watched, listener, wanted):
                 # Do not reject clients that are about to be accepted.
-                self._full_since[queue] = now
+                self._throttled_since[queue] = now
 
-    def _has_plenty(self, address: str) -> bool:
-        return self._server.has_plenty(address, self._coming[self._server.listener_name(address)])
+    def _has_headroom(self, address: str) -> bool:
+        return self._server.has_headroom(
+            address, self._pending[self._server.listener_name(address)]
+        )
 
-    def _watch(self, queue: Queue, sock: socket.socket) -> None:
+    def _accept_manually(self, queue: AcceptQueue, sock: socket.socket) -> None:
         """
         Accept manually whenever the socket is readable.
 
         The event loop's servers would exceed the limits before they could be closed.
         """
-        if queue not in self._watched:
-            self._watched.add(queue)
-            self._loop.add_reader(sock.fileno(), self._look_again)
+        if queue not in self._manual_queues:
+            self._manual_queues.add(queue)
+            self._loop.add_reader(sock.fileno(), self._run_accept_pass)
 
-    def _accept_some(self, address: str, sock: socket.socket, most: int) -> bool:
-        """Accept up to `most` connections. Return True if the backlog is empty."""
+    def _accept_batch(self, address: str, sock: socket.socket, limit: int) -> bool:
+        """Accept up to `limit` connections. Return True if the backlog is empty."""
         listener = self._server.listener_name(address)
-        for _ in range(most):
+        for _ in range(limit):
             try:
                 accepted, _ = sock.accept()
             except BlockingIOError:
                 return True
             except OSError:  # Out of descriptors, or the client disconnected in the backlog.
                 return False
-            self._coming[listener] += 1
-            self._spawn(self._take_in(address, listener, accepted))
+            self._pending[listener] += 1
+            self._spawn(self._attach_pending(address, listener, accepted))
         return False
 
-    async def _take_in(self, address: str, listener: str, accepted: socket.socket) -> None:
+    async def _attach_pending(self, address: str, listener: str, accepted: socket.socket) -> None:
         try:
-            await self._take(address, accepted)
+            await self._attach_socket(address, accepted)
         finally:
-            self._coming[listener] -= 1
+            self._pending[listener] -= 1
 
-    async def _take(self, address: str, accepted: socket.socket) -> None:
+    async def _attach_socket(self, address: str, accepted: socket.socket) -> None:
         accepted.setblocking(False)
         with suppress(OSError):  # The client disconnected while in the backlog.
             await self._loop.connect_accepted_socket(  # type: ignore[type-var]
                 lambda: self._server.accept(address), accepted
             )
 
-    async def _reopen(self, queue: Queue, sock: socket.socket) -> None:
-        if not self._has(queue, sock):
+    async def _restart_servers(self, queue: AcceptQueue, sock: socket.socket) -> None:
+        if not self._is_queue_open(queue, sock):
             return  # The queue was closed before this task ran.
-        if not self._has_plenty(queue[0]):  # Other queues have used up the capacity.
-            self._full_since[queue] = monotonic()
-            self._gone()
+        if not self._has_headroom(queue[0]):  # Other queues have used up the capacity.
+            self._throttled_since[queue] = monotonic()
+            self._schedule_accept()
             return
-        servers = await self._serve(queue[0], sock)
-        if self._has(queue, sock):
+        servers = await self._start_servers(queue[0], sock)
+        if self._is_queue_open(queue, sock):
             self._servers[queue] = (servers, sock)
         else:
-            _close_all(servers)
+            _close_servers(servers)
 
-    def _has(self, queue: Queue, sock: socket.socket) -> bool:
+    def _is_queue_open(self, queue: AcceptQueue, sock: socket.socket) -> bool:
         return queue in self._servers and self._servers[queue][1] is sock
 
-    def _leave_to_server(self, queue: Queue, sock: socket.socket) -> None:
-        self._full_since.pop(queue, None)
-        if queue in self._watched:
-            self._watched.discard(queue)
+    def _stop_throttling(self, queue: AcceptQueue, sock: socket.socket) -> None:
+        self._throttled_since.pop(queue, None)
+        if queue in self._manual_queues:
+            self._manual_queues.discard(queue)
             self._loop.remove_reader(sock.fileno())
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = self._loop.create_task(work)
-        self._opening.add(task)
-        task.add_done_callback(self._opening.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    async def _accept_rest(self, address: str, sock: socket.socket, *, endless: bool) -> None:
+    async def _accept_backlog(
+        self, address: str, sock: socket.socket, *, single_pass: bool
+    ) -> None:
         """
         Accept the remaining backlog, repeating until it is empty.
 
-        If `endless` is set, the socket stays open for another process and the backlog may never
+        If `single_pass` is set, the socket stays open for another process and the backlog may never
         empty, so only one pass is made.
         """
         while True:
@@ -333,18 +357,18 @@ class Listeners:
             with suppress(OSError):  # The backlog is empty, or descriptors have run out.
                 while len(rest) < BACKLOG:
                     rest.append(sock.accept()[0])
-            await asyncio.gather(*(self._take(address, accepted) for accepted in rest))
-            if endless or not rest:
+            await asyncio.gather(*(self._attach_socket(address, accepted) for accepted in rest))
+            if single_pass or not rest:
                 return
 
 
-def _close_all(servers: Servers) -> None:
+def _close_servers(servers: Servers) -> None:
     for server in servers:
         server.close()
 
 
-# A classic BPF program that drops TCP segments with SYN and without ACK. See `_let_nobody_in`.
-_NO_SYN: Final = (
+# A classic BPF program that drops TCP segments with SYN and without ACK. See `_drop_new_syns`.
+_DROP_SYN_FILTER: Final = (
     (0x30, 0, 0, 13),  # load the TCP flags byte
     (0x54, 0, 0, 0x12),  # mask SYN and ACK
     (0x15, 0, 1, 0x02),  # is only SYN set?
@@ -354,7 +378,7 @@ _NO_SYN: Final = (
 _SO_ATTACH_FILTER: Final = 26
 
 
-def _let_nobody_in(sock: socket.socket) -> None:
+def _drop_new_syns(sock: socket.socket) -> None:
     """
     Make the kernel silently drop new connection attempts to `sock`.
 
@@ -366,9 +390,11 @@ def _let_nobody_in(sock: socket.socket) -> None:
     """
     if sock.family == socket.AF_UNIX:
         return
-    program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in _NO_SYN))
+    program = ctypes.create_string_buffer(
+        b"".join(struct.pack("HBBI", *step) for step in _DROP_SYN_FILTER)
+    )
     sock.setsockopt(
         socket.SOL_SOCKET,
         _SO_ATTACH_FILTER,
-        struct.pack("HP", len(_NO_SYN), ctypes.addressof(program)),
+        struct.pack("HP", len(_DROP_SYN_FILTER), ctypes.addressof(program)),
     )

@@ -18,21 +18,21 @@ from typing import Final
 
 import orjson
 
-from lb.net.ip import UNIX, network_of
+from lb.net.ip import UNIX, client_network
 from lb.telemetry.access_log_format import JsonFormat
 from lb.telemetry.record import Record
 
 RECENT_MAX: Final = 2_000
 FAILED_MAX: Final = 100  # Failed requests are retained separately, and so for longer.
 CLIENTS_MAX: Final = 100  # Length of each top clients list.
-NOW_S: Final = 10.0  # The window over which client request rates are computed.
-SPAN_MIN_S: Final = 0.1  # A shorter window would not give a meaningful rate.
+RATE_WINDOW_S: Final = 10.0  # The window over which client request rates are computed.
+RATE_WINDOW_MIN_S: Final = 0.1  # A shorter window would not give a meaningful rate.
 ERROR_STATUS: Final = 400
 # A request failed if its status is at least this, or its outcome is not "ok".
 FAILED_STATUS: Final = 500
 
 
-class RecentExchanges:
+class RecentRequests:
     """A bounded history of access log batches. The oldest batch is dropped as a whole."""
 
     def __init__(self) -> None:
@@ -40,28 +40,28 @@ class RecentExchanges:
         self._count = 0
         self.failed: deque[Record] = deque(maxlen=FAILED_MAX)
 
-    def take(self, batch: Sequence[bytes | Record]) -> None:
+    def add_batch(self, batch: Sequence[bytes | Record]) -> None:
         """Add a batch, and drop the old batches that are not needed to retain `RECENT_MAX`."""
         self._batches.append(batch)
         self._count += len(batch)
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
-    def told(self, request_id: bytes, form: JsonFormat) -> bytes:
+    def requests_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
         """Return a JSON list of the requests with this ID, or of failed requests if it is b""."""
         if not request_id:
-            return _listed(self.failed, form)
+            return _to_json_array(self.failed, formatter)
         needle = b'"id":"%b"' % request_id
         found = [
             each
             for each in chain.from_iterable(self._batches)
             if (needle in each if isinstance(each, bytes) else each.request_id == request_id)
         ]
-        return _listed(
-            found or [each for each in self.failed if each.request_id == request_id], form
+        return _to_json_array(
+            found or [each for each in self.failed if each.request_id == request_id], formatter
         )
 
-    def clients(self, now: float, connected: Iterable[str] = ()) -> bytes:
+    def top_clients_json(self, now: float, connected: Iterable[str] = ()) -> bytes:
         """
         Return a JSON list of the top clients by request rate and by open connections.
 
@@ -71,52 +71,54 @@ class RecentExchanges:
             now: Unix time, in seconds.
             connected: The client address of each open connection.
         """
-        asked: Counter[str] = Counter()
+        requests: Counter[str] = Counter()
         failed: Counter[str] = Counter()
-        before = bisect_left(self._batches, now - NOW_S, key=lambda batch: _when(batch[-1]))
-        for each in chain.from_iterable(islice(self._batches, before, None)):
-            client, error = _who(each)
-            asked[client] += 1
+        start = bisect_left(
+            self._batches, now - RATE_WINDOW_S, key=lambda batch: _end_time(batch[-1])
+        )
+        for each in chain.from_iterable(islice(self._batches, start, None)):
+            client, error = _client_and_error(each)
+            requests[client] += 1
             failed[client] += error
-        seconds = NOW_S
-        if asked and not before:  # On a busy worker, the history is shorter than the window.
-            seconds = max(now - _when(self._batches[0][0]), SPAN_MIN_S)
+        seconds = RATE_WINDOW_S
+        if requests and not start:  # On a busy worker, the history is shorter than the window.
+            seconds = max(now - _end_time(self._batches[0][0]), RATE_WINDOW_MIN_S)
         rows: defaultdict[str, dict[str, float]] = defaultdict(
             lambda: {"requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0}
         )
-        for client, count in asked.items():
-            row = rows[_network(client)]
+        for client, count in requests.items():
+            row = rows[_client_network(client)]
             row["requests_per_s"] += count / seconds
             row["failures_per_s"] += failed[client] / seconds
         for client, count in Counter(connected).most_common(RECENT_MAX):
-            rows[_network(client)]["connections"] += count
-        most: dict[str, dict[str, float]] = {}
-        for what in ("requests_per_s", "connections"):
-            most |= nlargest(CLIENTS_MAX, rows.items(), key=lambda each: each[1][what])
-        return orjson.dumps([{"client": name, **row} for name, row in most.items()])
+            rows[_client_network(client)]["connections"] += count
+        top: dict[str, dict[str, float]] = {}
+        for metric in ("requests_per_s", "connections"):
+            top |= nlargest(CLIENTS_MAX, rows.items(), key=lambda each: each[1][metric])
+        return orjson.dumps([{"client": name, **row} for name, row in top.items()])
 
 
-def _who(each: bytes | Record) -> tuple[str, bool]:
+def _client_and_error(entry: bytes | Record) -> tuple[str, bool]:
     """Return the client's address, and whether the status was 400 or above."""
-    if not isinstance(each, bytes):
-        return each.client_address, each.status >= ERROR_STATUS
+    if not isinstance(entry, bytes):
+        return entry.client_address, entry.status >= ERROR_STATUS
     # Quotes inside JSON strings are escaped, so a client cannot forge these keys.
-    client, _, rest = each.partition(b'"client":"')[2].partition(b'"')
+    client, _, rest = entry.partition(b'"client":"')[2].partition(b'"')
     return client.decode(), rest.partition(b'"status":')[2][:1] >= b"4"
 
 
-def _when(each: bytes | Record) -> float:
+def _end_time(entry: bytes | Record) -> float:
     """Return the Unix time at which a request ended."""
-    if not isinstance(each, bytes):
-        return each.ended
-    return datetime.fromisoformat(orjson.loads(each)["ts"]).timestamp()
+    if not isinstance(entry, bytes):
+        return entry.ended
+    return datetime.fromisoformat(orjson.loads(entry)["ts"]).timestamp()
 
 
-def _network(client: str) -> str:
+def _client_network(client: str) -> str:
     """Return the address, or its /64 network for IPv6, in the form `lb client block` takes."""
-    return f"{network_of(client)}/64" if ":" in client and client != UNIX else client
+    return f"{client_network(client)}/64" if ":" in client and client != UNIX else client
 
 
-def _listed(found: Iterable[bytes | Record], form: JsonFormat) -> bytes:
-    lines = [each if isinstance(each, bytes) else form.lines([each])[0] for each in found]
+def _to_json_array(found: Iterable[bytes | Record], formatter: JsonFormat) -> bytes:
+    lines = [each if isinstance(each, bytes) else formatter.lines([each])[0] for each in found]
     return b"[%b]" % b",".join(lines)

@@ -9,35 +9,35 @@ from email.utils import formatdate
 from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from lb.http.local_reply import Reply, render
-from lb.http2.budget import Budget
+from lb.http.local_reply import Reply, render_reply
+from lb.http2.budget import MemoryBudget
 from lb.model import UPGRADE, Listener, Route
 from lb.proxy.access_log import AccessLogWriter
-from lb.proxy.plugins.chain import Chain
-from lb.proxy.recent_requests import RecentExchanges
-from lb.proxy.sockets.deadlines import Deadlines
-from lb.telemetry.local_counters import Slots, Tally
+from lb.proxy.plugins.chain import PluginChain
+from lb.proxy.recent_requests import RecentRequests
+from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.telemetry.local_counters import LocalCounters, SlotCache
 from lb.telemetry.metric_names import METHODS, method_label
-from lb.telemetry.metrics import Meters
+from lb.telemetry.metrics import MetricsWriter
 
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
-    from lb.proxy.bodies.buffer_store import BufferSpace
+    from lb.proxy.bodies.buffer_store import BufferBudget
     from lb.telemetry.record import Record
 
 # Write buffer watermarks, in bytes. The data source is paused above WRITE_HIGH, and resumed at
 # WRITE_LOW.
 WRITE_HIGH: Final = 64 * 1024
-CODES_AT_ONCE: Final = (200, 500, 502, 503, 504)
+PREALLOCATED_CODES: Final = (200, 500, 502, 503, 504)
 WRITE_LOW: Final = 32 * 1024
 # The body bytes that one worker may buffer: request bodies that await a backend or a retry, and
 # HTTP/2 responses that await a client. Beyond this limit, senders are paused.
-HELD_BYTES_MAX: Final = 16 * 1024 * 1024
+BUFFERED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 _HEX: Final = [b"%02x" % number for number in range(256)]
 
 
-class _Codes(Slots[tuple[bytes, int]]):
+class _StatusCounters(SlotCache[tuple[bytes, int]]):
     """Counter slots by method and status. Unknown methods share a slot, to bound cardinality."""
 
     __slots__ = ()
@@ -50,33 +50,37 @@ class _Codes(Slots[tuple[bytes, int]]):
 class WorkerState:
     """Resources shared by all requests of a worker: clocks, metrics, access log and budgets."""
 
-    buffers: BufferSpace  # Set by the server, which knows the number of workers.
+    buffers: BufferBudget  # Set by the server, which knows the number of workers.
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, meters: Meters, rng: random.Random, worker: int
+        self,
+        loop: asyncio.AbstractEventLoop,
+        meters: MetricsWriter,
+        rng: random.Random,
+        worker: int,
     ) -> None:
         self.loop = loop
         self.meters = meters
         self.view = meters.view
         self.rng = rng
         self.worker = worker
-        self.deadlines = Deadlines(loop)
+        self.deadlines = DeadlineTimer(loop)
         self.via = b"lb"
         self.log: AccessLogWriter | None = None
-        self.failed = RecentExchanges().failed  # Replaced by the access log's list later.
+        self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
         self.error_pages: dict[tuple[str, int], str] = {}  # by listener and status
-        self.room = HELD_BYTES_MAX  # remaining body budget in bytes; may be negative
-        self.budget = Budget()  # limits the memory held for HTTP/2 clients
+        self.buffer_budget = BUFFERED_BYTES_MAX  # remaining body budget in bytes; may be negative
+        self.budget = MemoryBudget()  # limits the memory held for HTTP/2 clients
         self.date = b""
         # The listener and headers of the first request on the most recent connection.
-        self.begun: tuple[Listener | None, RequestHead | None] = None, None
+        self.last_first_request: tuple[Listener | None, RequestHead | None] = None, None
         self.wall_offset = 0.0  # add to monotonic time to get Unix time
         # Request IDs have 32 hex digits, as in nginx. OpenSearch 3.5 rejects any other format.
-        self._id_stem = b"%018x%02x" % (rng.getrandbits(72), worker & 0xFF)
-        self._id_start = b""  # the request ID without its last two digits
-        self._ids = 0
-        self._failures: Slots[tuple[str, ...]] = Slots(
+        self._id_prefix = b"%018x%02x" % (rng.getrandbits(72), worker & 0xFF)
+        self._id_block = b""  # the request ID without its last two digits
+        self._id_counter = 0
+        self._failures: SlotCache[tuple[str, ...]] = SlotCache(
             lambda key: meters.counter(
                 "lb_failures_total",
                 upstream=key[0],
@@ -93,36 +97,38 @@ class WorkerState:
         wall = clock_gettime(CLOCK_REALTIME)
         self.wall_offset = wall - now
         self.date = formatdate(wall, usegmt=True).encode()
-        self.budget.review(now)
-        self.meters.show()
+        self.budget.enforce_limits(now)
+        self.meters.flush()
         self._failures.clear()  # The slot of a removed series may be reassigned.
         if self.log is not None:
             self.log.tick(now)
 
     def count_failure(self, record: Record) -> None:
         """Count a failed request by upstream, backend, method, status and outcome."""
-        tries, end = record.tries, record.end
-        if end == "backend_reset" and tries:
-            end = tries[-1][2]  # The attempt's outcome distinguishes a stale idle connection.
+        attempts, outcome = record.tries, record.end
+        if outcome == "backend_reset" and attempts:
+            outcome = attempts[-1][
+                2
+            ]  # The attempt's outcome distinguishes a stale idle connection.
         method, code = method_label(record.method), str(record.status)
-        key = record.upstream_name, record.backend_key, method, code, end
+        key = record.upstream_name, record.backend_key, method, code, outcome
         self.view[self._failures[key]] += 1
 
     def next_request_id(self) -> bytes:
         """Return a request ID that is unique within this instance."""
-        number = self._ids
-        self._ids = number + 1
+        number = self._id_counter
+        self._id_counter = number + 1
         last = number & 0xFF
         if not last:
-            self._id_start = b"%b%010x" % (self._id_stem, number >> 8)
-        return self._id_start + _HEX[last]
+            self._id_block = b"%b%010x" % (self._id_prefix, number >> 8)
+        return self._id_block + _HEX[last]
 
-    def render(self, reply: Reply, *, close: bool, method: bytes) -> bytes:
+    def render_reply(self, reply: Reply, *, close: bool, method: bytes) -> bytes:
         """Serialise a local reply as an HTTP/1.1 response."""
-        return render(reply, name=self.via, date=self.date, close=close, method=method)
+        return render_reply(reply, name=self.via, date=self.date, close=close, method=method)
 
 
-class RouteStats(Tally[tuple[bytes, int]]):
+class RouteContext(LocalCounters[tuple[bytes, int]]):
     """
     Metrics and request limits for one combination of listener, route and upstream.
 
@@ -131,7 +137,7 @@ class RouteStats(Tally[tuple[bytes, int]]):
     """
 
     __slots__ = (
-        "_octets",
+        "_byte_counters",
         "body_max",
         "bytes_in",
         "bytes_out",
@@ -139,7 +145,7 @@ class RouteStats(Tally[tuple[bytes, int]]):
         "chain",
         "connect_seconds",
         "files",
-        "looks",
+        "has_files_or_cache",
         "name",
         "timeout",
         "upgrade",
@@ -148,17 +154,19 @@ class RouteStats(Tally[tuple[bytes, int]]):
 
     def __init__(
         self,
-        meters: Meters,
+        meters: MetricsWriter,
         listener: str,
         route: Route | None,
         upstream: str,
-        chain: Chain | None = None,
+        chain: PluginChain | None = None,
         files: Callable[[Any, bytes], bool] | None = None,
         cache: Callable[[Any, float], bool] | None = None,
     ) -> None:
-        self.files = files  # Serves the request from static files if it can: `ServedFiles.answer`.
-        self.looks = files is not None or cache is not None
-        self.cache = cache  # Serves the request from the cache if it can: `CacheView.answers`.
+        self.files = (
+            files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
+        )
+        self.has_files_or_cache = files is not None or cache is not None
+        self.cache = cache  # Serves the request from the cache if it can: `CacheView.try_serve`.
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream
@@ -166,16 +174,16 @@ class RouteStats(Tally[tuple[bytes, int]]):
         upgrade = route.upgrade if route is not None else UPGRADE
         self.upgrade = frozenset(token.encode() for token in upgrade)
         self.timeout = route.timeout if route is not None else 0.0
-        place = {"listener": listener, "route": self.name}
-        codes = _Codes(
+        labels = {"listener": listener, "route": self.name}
+        codes = _StatusCounters(
             lambda key: meters.counter(
                 "lb_requests_total",
-                **place,
+                **labels,
                 upstream=upstream,
                 method=method_label(key[0]),
                 code=str(key[1]),
             ),
-            [(b"GET", code) for code in CODES_AT_ONCE],
+            [(b"GET", code) for code in PREALLOCATED_CODES],
         )
         seconds = meters.histogram(
             "lb_request_duration_seconds", route=self.name, upstream=upstream
@@ -183,14 +191,14 @@ class RouteStats(Tally[tuple[bytes, int]]):
         super().__init__(meters, codes, seconds)
         self.connect_seconds = meters.histogram("lb_backend_connect_seconds", upstream=upstream)
         self.bytes_in = self.bytes_out = 0  # since the last tick
-        self._octets = (
-            meters.counter("lb_request_bytes_total", **place),
-            meters.counter("lb_response_bytes_total", **place),
+        self._byte_counters = (
+            meters.counter("lb_request_bytes_total", **labels),
+            meters.counter("lb_response_bytes_total", **labels),
         )
 
-    def show(self) -> None:
-        super().show()
-        into, out = self._octets
-        self.view[into] += self.bytes_in
-        self.view[out] += self.bytes_out
+    def flush(self) -> None:
+        super().flush()
+        in_slot, out_slot = self._byte_counters
+        self.view[in_slot] += self.bytes_in
+        self.view[out_slot] += self.bytes_out
         self.bytes_in = self.bytes_out = 0

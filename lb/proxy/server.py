@@ -9,43 +9,43 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http.client_info import ClientInfo, behind
+from lb.http.client_info import ClientInfo, forwarded_client
 from lb.http.local_reply import Reply
-from lb.http.message import RequestFields, RequestHead, cookie_value, field_values
-from lb.http.paths import ACME_QUESTION, normalise
-from lb.http.routing import Kind, Match, host_in, pick_share
-from lb.http.target import split_absolute
-from lb.http1.forwarding import COUNTS_HOPS, loops
-from lb.http1.start_lines import asked_for
+from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
+from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
+from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
+from lb.http.target import split_absolute_target
+from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
+from lb.http1.start_lines import request_line_for_log
 from lb.model import Listener
 from lb.net.ip import UNIX
 from lb.plugin import Table
-from lb.proxy.bodies.buffer_store import BufferSpace
-from lb.proxy.clients.blocklist import BLOCKED, SAID, is_blocked
+from lb.proxy.bodies.buffer_store import BufferBudget
+from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
 from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import ConnectionLimits
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
-from lb.proxy.clients.untrusted_proxies import ProxiesInFront
+from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
-from lb.proxy.live_config import LiveConfig, Place, hash_key_of
-from lb.proxy.overload import Descriptors, Load
-from lb.proxy.plugins.chain import Chain
-from lb.proxy.plugins.hooks import open_with_plugins
-from lb.proxy.route_context import RouteStats, WorkerState
+from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_of
+from lb.proxy.overload import FdBudget, LoadShedder
+from lb.proxy.plugins.chain import PluginChain
+from lb.proxy.plugins.hooks import run_request_plugins
+from lb.proxy.route_context import RouteContext, WorkerState
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
-from lb.support.linux import give_back_freed_memory
-from lb.telemetry.metrics import Meters
+from lb.support.linux import malloc_trim
+from lb.telemetry.metrics import MetricsWriter
 
 # Above this fraction of a listener's connection limit, blocked clients cannot connect.
-BLOCKED_SHARE: Final = 0.5
+BLOCKED_FRACTION: Final = 0.5
 # Freed memory is returned to the kernel once this many clients, and at least half of the peak
 # number, have disconnected. Not Final: tests patch it.
-LEFT_MIN = 500
-_NOWHERE: Final[Place] = ("", None, b"", b"")
-SERVERS_A_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
+TRIM_AFTER_CLIENTS = 500
+_NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
+SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 
 
 class ProxyServer(Server):
@@ -56,28 +56,28 @@ class ProxyServer(Server):
         loop: asyncio.AbstractEventLoop,
         worker: int,
         workers: int,
-        meters: Meters,
+        meters: MetricsWriter,
         rng: random.Random,
         table: Callable[[str], Table],
     ) -> None:
         self.worker = WorkerState(loop, meters, rng, worker)
-        self.worker.buffers = BufferSpace(loop, workers)
+        self.worker.buffers = BufferBudget(loop, workers)
         self.ready = True
-        self._most_clients = 0  # peak since memory was last returned to the kernel
-        self.leaving = False  # Shutdown is imminent, so new connections start out draining.
-        self.ready_asked = False  # Set by a readiness probe; the worker clears it every second.
+        self._peak_clients = 0  # peak since memory was last returned to the kernel
+        self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
+        self.ready_probed = False  # Set by a readiness probe; the worker clears it every second.
         self.clients: set[ClientConnection | Http2Connection] = set()
         self.config = LiveConfig(self.worker, workers, self.clients, table)
-        self.in_front = ProxiesInFront(meters, self.config.trust_at)
-        self.descriptors = Descriptors()
-        self.load = Load()
-        self.on_full: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
-        self.on_gone: Callable[[], None] = lambda: None  # Set by `Listeners`.
+        self.proxy_detector = UntrustedProxyDetector(meters, self.config.trusted_proxies_of)
+        self.fd_budget = FdBudget()
+        self.shedder = LoadShedder()
+        self.on_limit_reached: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
+        self.on_client_closed: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
         self._limits: dict[str, ConnectionLimits] = {}
         self._shed_gauge = meters.gauge("lb_worker_shed_ratio", worker=str(worker))
         deadlines = self.worker.deadlines
-        for part in (self.worker, self.config, self.in_front):
+        for part in (self.worker, self.config, self.proxy_detector):
             deadlines.every_tick(part.on_tick)
         deadlines.every_tick(self._on_tick)
         deadlines.start()
@@ -86,34 +86,36 @@ class ProxyServer(Server):
         """Close idle backend connections and flush logs and metrics. Serve nothing afterwards."""
         self.worker.deadlines.stop()
         for limits in self._limits.values():
-            limits.show()
+            limits.publish_metrics()
         self.worker.buffers.close()
         self.config.close()
-        self.worker.meters.show()
+        self.worker.meters.flush()
 
     def _on_tick(self, now: float) -> None:
         """Update load shedding, descriptor accounting and connection metrics."""
         view = self.worker.view
-        self.load.look(now)
-        self._give_back_memory()
-        view[self._shed_gauge] = int(self.load.shed * 1e6)
+        self.shedder.update(now)
+        self._trim_memory()
+        view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
-        self.descriptors.look(now, len(self.clients) + sum(each.connections for each in upstreams))
-        if self.descriptors.room <= 0:
+        self.fd_budget.update(
+            now, len(self.clients) + sum(each.connection_count for each in upstreams)
+        )
+        if self.fd_budget.capacity <= 0:
             for upstream in upstreams:
-                upstream.drop_idle()
+                upstream.close_unused_connections()
         for name, limits in tuple(self._limits.items()):
-            limits.show()
-            if not (limits.open or limits.turned_away or self.config.knows(name)):
+            limits.publish_metrics()
+            if not (limits.open or limits.rejected or self.config.has_listener(name)):
                 del self._limits[name]  # Its metric slots will soon be reassigned.
 
-    def _give_back_memory(self) -> None:
+    def _trim_memory(self) -> None:
         """Return freed memory to the kernel once half the clients have left (20 us per client)."""
         count = len(self.clients)
-        most = self._most_clients = max(self._most_clients, count)
-        if most - count >= max(LEFT_MIN, most // 2):
-            self._most_clients = count
-            give_back_freed_memory()
+        peak = self._peak_clients = max(self._peak_clients, count)
+        if peak - count >= max(TRIM_AFTER_CLIENTS, peak // 2):
+            self._peak_clients = count
+            malloc_trim()
 
     # Client connections.
 
@@ -121,87 +123,90 @@ class ProxyServer(Server):
         """Create the asyncio protocol for a new connection to `address`."""
         listener = self._listener_of(address)
         client = ClientConnection(self, listener, address)
-        client.draining = self.leaving or self.config.is_leaving(address)
+        client.draining = self.shutting_down or self.config.is_address_removed(address)
         counts = client.connection_limits = self._limits_of(listener.name)
         limits = listener.limits
-        self.descriptors.room -= 1
-        most = self._share(limits.connections)
-        a_turn = SERVERS_A_QUEUE * len(listener.addresses)
-        if counts.open + a_turn >= most or not self.descriptors.plenty:
-            self.on_full(listener.name)
-        if counts.open >= most:
-            counts.turn_away("connections")
+        self.fd_budget.capacity -= 1
+        limit = self._worker_share(limits.connections)
+        batch = SERVERS_PER_QUEUE * len(listener.addresses)
+        if counts.open + batch >= limit or not self.fd_budget.has_headroom:
+            self.on_limit_reached(listener.name)
+        if counts.open >= limit:
+            counts.count_rejected("connections")
             setting = f"listener.{listener.name}.limits.connections"
-            client.refusal = Reply(
+            client.rejection = Reply(
                 503, "resource_limited", f"too many open connections: reached {setting}"
             )
         else:
-            counts.admit()
+            counts.count_accepted()
         self.clients.add(client)
         if listener.proxy_protocol or limits.connections_per_client:
-            trust = self.config.trust.get(listener.name)
-            per_client = self._share(limits.connections_per_client)
-            return ProxyHeaderReader(client, trust, per_client, self._in_tls_if_due)
-        return self._in_tls_if_due(client)
+            trust = self.config.trusted_proxies.get(listener.name)
+            per_client = self._worker_share(limits.connections_per_client)
+            return ProxyHeaderReader(client, trust, per_client, self._maybe_wrap_tls)
+        return self._maybe_wrap_tls(client)
 
-    def _in_tls_if_due(self, client: ClientConnection) -> ClientConnection | TlsTransport:
+    def _maybe_wrap_tls(self, client: ClientConnection) -> ClientConnection | TlsTransport:
         tls = self.tls_of(client.listener)
         if tls is None:
             return client
         wrapped = tls.wrap(client)
-        client.approach(wrapped)
+        client.set_transport(wrapped)
         return wrapped
 
-    def is_unwanted(self, client: ClientConnection) -> bool:
+    def should_drop_blocked(self, client: ClientConnection) -> bool:
         blocked = self.config.blocks.clients
         if blocked is None or not is_blocked(
-            client, blocked, self.config.trust_at(client.listener.name)
+            client, blocked, self.config.trusted_proxies_of(client.listener.name)
         ):
             return False
-        most = self._share(client.listener.limits.connections)
-        return client.connection_limits.open > most * BLOCKED_SHARE or not self.descriptors.plenty
+        limit = self._worker_share(client.listener.limits.connections)
+        return (
+            client.connection_limits.open > limit * BLOCKED_FRACTION
+            or not self.fd_budget.has_headroom
+        )
 
-    def has_plenty(self, address: str, coming: int) -> bool:
+    def has_headroom(self, address: str, pending: int) -> bool:
         """
         Whether `address` can accept for several loop iterations without checking its limits.
 
-        `coming` is the number of connections that its listener has accepted but not yet counted.
+        `pending` is the number of connections that its listener has accepted but not yet counted.
         """
-        a_turn = SERVERS_A_QUEUE * len(self._listener_of(address).addresses)
-        return self.descriptors.plenty and self.room(address) - coming > 2 * a_turn
+        batch = SERVERS_PER_QUEUE * len(self._listener_of(address).addresses)
+        return self.fd_budget.has_headroom and self.free_connections(address) - pending > 2 * batch
 
-    def room(self, address: str) -> int:
+    def free_connections(self, address: str) -> int:
         """Return how many more connections `address` can accept. The result may be negative."""
         listener = self._listener_of(address)
-        most = self._share(listener.limits.connections)
-        return min(most - self._limits_of(listener.name).open, self.descriptors.room)
+        limit = self._worker_share(listener.limits.connections)
+        return min(limit - self._limits_of(listener.name).open, self.fd_budget.capacity)
 
     def tls_of(self, listener: Listener) -> ServerTls | None:
         return self.config.tls.get(listener.name)
 
-    def speak_http2(
-        self, client: ClientConnection, transport: asyncio.Transport, octets: bytes = b""
+    def switch_to_http2(
+        self, client: ClientConnection, transport: asyncio.Transport, data: bytes = b""
     ) -> None:
-        follower = Http2Connection(self, client)
-        self.worker.deadlines.forget(client)
+        successor = Http2Connection(self, client)
+        self.worker.deadlines.unwatch(client)
         self.clients.remove(client)
-        self.clients.add(follower)
-        transport.set_protocol(follower)  # type: ignore[arg-type]  # A duck-typed protocol.
-        follower.connection_made(transport)
-        if octets:
-            follower.data_received(octets)
+        self.clients.add(successor)
+        transport.set_protocol(successor)  # type: ignore[arg-type]  # A duck-typed protocol.
+        successor.connection_made(transport)
+        if data:
+            successor.data_received(data)
 
-    def closed(self, client: ClientConnection | Http2Connection) -> None:
+    def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
         if client in self.clients:
             self.clients.remove(client)
-            if client.refusal is not None:
-                client.connection_limits.turned_away -= 1
+            if client.rejection is not None:
+                client.connection_limits.rejected -= 1
             else:
                 client.connection_limits.open -= 1
             if client.network:
-                client.connection_limits.leave(client.network)
-            self.descriptors.room += 1
-            self.on_gone()
+                client.connection_limits.remove_client(client.network)
+            self.fd_budget.capacity += 1
+            self.on_client_closed()
 
     def listener_name(self, address: str) -> str:
         """Return the name of the listener whose limits apply to `address`."""
@@ -216,7 +221,7 @@ class ProxyServer(Server):
             limits = self._limits[listener] = ConnectionLimits(self.worker.meters, listener)
         return limits
 
-    def _share(self, limit: int) -> int:
+    def _worker_share(self, limit: int) -> int:
         """Return this worker's share of an instance-wide limit, rounded up."""
         return -(-limit // self._workers)
 
@@ -224,40 +229,42 @@ class ProxyServer(Server):
 
     def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
         target, fields = head.target, head.fields
-        if self.config.blocks.clients is not None and self._blocks(client, head, started):
+        if self.config.blocks.clients is not None and self._reject_if_blocked(
+            client, head, started
+        ):
             return
-        if self.load.shed and self._sheds(client, head, started):
+        if self.shedder.shed_ratio and self._maybe_shed_load(client, head, started):
             return
-        if fields.via and loops(fields, self.worker.via):
+        if fields.via and is_forwarding_loop(fields, self.worker.via):
             raise ClientError(
                 508, "proxy loop detected: the request has passed through this proxy too many times"
             )
-        if not fields.hops and head.method in COUNTS_HOPS:
-            self._answer_as_last(client, head, started)
+        if not fields.max_forwards and head.method in MAX_FORWARDS_METHODS:
+            self._respond_as_final_hop(client, head, started)
             return
-        config, listener, place = self.config, client.listener.name, _NOWHERE
+        config, listener, route_key = self.config, client.listener.name, _NO_ROUTE_KEY
         direct = config.direct_routes.get(listener)
-        if direct is None and head.normal:
+        if direct is None and head.normalised:
             path = target.partition(b"?")[0] if b"?" in target else target
-            place = (listener, fields.host, head.method, path)
-            direct = config.known_routes.get(place)
-        if direct is not None and head.normal and target != direct.ready_path:
-            stats, upstream = direct.stats, direct.upstream
-            info = self._client_info(client, fields) if direct.trusts else client.info
-            key = self._key(direct.hash_key, info, target, fields) if direct.hash_key else b""
+            route_key = (listener, fields.host, head.method, path)
+            direct = config.route_cache.get(route_key)
+        if direct is not None and head.normalised and target != direct.ready_path:
+            context, upstream = direct.context, direct.upstream
+            info = self._client_info(client, fields) if direct.trusts_proxies else client.info
+            key = self._hash_key(direct.hash_key, info, target, fields) if direct.hash_key else b""
             client.exchange = exchange = Exchange(
-                self.worker, stats, upstream, client, info, head, started
+                self.worker, context, upstream, client, info, head, started
             )
-            _begin(exchange, stats.chain, key, None)
-        elif head.normal or not self._answers_authority(client, head, started):
-            self._open_by_route(client, head, started, place)
+            _start_exchange(exchange, context.chain, key, None)
+        elif head.normalised or not self._serve_acme_challenge(client, head, started):
+            self._open_by_route(client, head, started, route_key)
 
     def _open_by_route(
-        self, client: Client, head: RequestHead, started: float, place: Place
+        self, client: Client, head: RequestHead, started: float, route_key: RouteKey
     ) -> None:
         method, path = head.method, head.target
         if path[:1] != b"/" and path != b"*":
-            authority, path = split_absolute(path)
+            authority, path = split_absolute_target(path)
             whole_server = method == b"OPTIONS" and head.target.endswith(b"//" + authority)
             head = head.with_authority(authority, b"*" if whole_server else path)
         elif path == b"*":  # RFC 9112 3.2.4
@@ -266,103 +273,105 @@ class ProxyServer(Server):
             path = b"/"
         fields, listener = head.fields, client.listener
         info = self._client_info(client, fields)
-        plain = place[3].decode("ascii")  # Empty unless the path is already normalised.
-        plain = plain or normalise(path.split(b"?", 1)[0].decode("ascii"))
-        match = self._match(listener.name, method, plain, fields)
+        normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
+        normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
+        match = self._match_route(listener.name, method, normalised, fields)
         route, name = match.route, match.upstream
         if route is not None and route.split:
             # If the request lacks the cookie or header, split by client address instead.
-            key = self._key(route.split_by, info, path, fields) or _own_address(info)
-            name = pick_share(route, key or self.worker.rng.randbytes(4))
+            key = self._hash_key(route.split_by, info, path, fields) or _address_key(info)
+            name = pick_split_upstream(route, key or self.worker.rng.randbytes(4))
         upstream = self.config.upstreams.get(name) if name else None
-        stats = self.config.stats(listener.name, route, name or "")
-        key, reply, chain = b"", None, stats.chain
+        context = self.config.route_context(listener.name, route, name or "")
+        key, reply, chain = b"", None, context.chain
         if listener.ready_path and path.decode() == listener.ready_path:
-            upstream, reply, chain = None, self._readiness(), None
+            upstream, reply, chain = None, self._readiness_reply(), None
         elif upstream is not None:
-            by = hash_key_of(upstream.policy)
-            key = self._key(by, info, path, fields) if by else b""
+            source = hash_key_of(upstream.policy)
+            key = self._hash_key(source, info, path, fields) if source else b""
         elif route is None or route.files is None:
-            reply = _own_reply(match)
+            reply = _local_reply_for(match)
         if reply is None:
-            self.config.remember(place, listener, route, stats, upstream)
+            self.config.cache_route(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(
-            self.worker, stats, upstream, client, info, head, started
+            self.worker, context, upstream, client, info, head, started
         )
-        _begin(exchange, chain, key, reply)
+        _start_exchange(exchange, chain, key, reply)
 
-    def _match(self, listener: str, method: bytes, path: str, fields: RequestFields) -> Match:
+    def _match_route(self, listener: str, method: bytes, path: str, fields: RequestFields) -> Match:
         block = fields.block
 
         def values(name: str) -> list[str]:
-            return [value.decode("latin-1") for value in field_values(block, name.encode())]
+            return [value.decode("latin-1") for value in header_values(block, name.encode())]
 
-        host = host_in(fields.host)
+        host = normalise_host(fields.host)
         return self.config.router.route(listener, host, path, method.decode("ascii"), values)
 
     def _client_info(self, client: Client, fields: RequestFields) -> ClientInfo:
-        trust = self.config.trust.get(client.listener.name)
+        trust = self.config.trusted_proxies.get(client.listener.name)
         if trust is None or client.info.address not in trust:
             return client.info
-        if fields.claims:
-            fields.believe()
-        return behind(fields.block, client.info, trust)
+        if fields.identity:
+            fields.trust_identity_headers()
+        return forwarded_client(fields.block, client.info, trust)
 
-    def _key(self, by: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
-        """Return the request's value for `by`, which is a `split_by` or `hash_key` setting."""
-        kind, _, name = by.partition(":")
+    def _hash_key(
+        self, source: str, info: ClientInfo, target: bytes, fields: RequestFields
+    ) -> bytes:
+        """Return the request's value for `source`, which is a `split_by` or `hash_key` setting."""
+        kind, _, name = source.partition(":")
         if kind == "header":
-            return b",".join(field_values(fields.block, name.encode()))
+            return b",".join(header_values(fields.block, name.encode()))
         if kind == "cookie":
             return (cookie_value(fields.block, name.encode()) or b"").strip(b'"')
         if kind == "path":
             return target.split(b"?", 1)[0]
-        return _own_address(info)
+        return _address_key(info)
 
     # Local replies.
 
-    def _blocks(self, client: Client, head: RequestHead, started: float) -> bool:
+    def _reject_if_blocked(self, client: Client, head: RequestHead, started: float) -> bool:
         """Return 403 to a blocked client, except for readiness probes. True if rejected."""
         blocked, info = self.config.blocks.clients, self._client_info(client, head.fields)
-        if blocked is None or info.address not in blocked or _asks_if_ready(client, head):
+        if blocked is None or info.address not in blocked or _is_readiness_probe(client, head):
             return False
-        self.answer(client, head, started, Reply(403, BLOCKED, SAID), info)
+        self.respond(client, head, started, Reply(403, BLOCKED, BLOCKED_MESSAGE), info)
         return True
 
-    def _sheds(self, client: Client, head: RequestHead, started: float) -> bool:
+    def _maybe_shed_load(self, client: Client, head: RequestHead, started: float) -> bool:
         """Shed load by returning 503 for a random fraction of requests. True if rejected."""
-        if self.worker.rng.random() >= self.load.shed or _asks_if_ready(client, head):
+        if self.worker.rng.random() >= self.shedder.shed_ratio or _is_readiness_probe(client, head):
             return False
         reply = Reply(503, "overloaded", "this worker is overloaded")
-        self.answer(client, head, started, reply)
+        self.respond(client, head, started, reply)
         return True
 
-    def _answers_authority(self, client: Client, head: RequestHead, started: float) -> bool:
+    def _serve_acme_challenge(self, client: Client, head: RequestHead, started: float) -> bool:
         """
         Respond to an ACME HTTP-01 challenge (RFC 8555 8.3). Return False for other requests.
 
         A path under `/.well-known` is never `normal`, because of the leading dot, so the fast path
         does not pay for this check.
         """
-        question = ACME_QUESTION.fullmatch(head.target)
-        if question is None or head.method != b"GET":
+        challenge = ACME_CHALLENGE_PATH.fullmatch(head.target)
+        if challenge is None or head.method != b"GET":
             return False
         config = self.config
-        if not config.acme_thumbprint or host_in(head.fields.host) not in config.acme_hosts:
+        if not config.acme_thumbprint or normalise_host(head.fields.host) not in config.acme_hosts:
             return False  # The challenge may be for a backend's own ACME client.
-        answer = f"{question[1].decode()}.{config.acme_thumbprint}"
-        self.answer(client, head, started, Reply(200, "ok", body=answer))
+        key_authorization = f"{challenge[1].decode()}.{config.acme_thumbprint}"
+        self.respond(client, head, started, Reply(200, "ok", body=key_authorization))
         return True
 
-    def _answer_as_last(self, client: Client, head: RequestHead, started: float) -> None:
+    def _respond_as_final_hop(self, client: Client, head: RequestHead, started: float) -> None:
         """Respond to an OPTIONS or TRACE request with `Max-Forwards: 0` (RFC 9110 7.6.2)."""
         if head.method == b"OPTIONS":
             reply = Reply(200, "ok", body="")
         else:
             reply = Reply(405, "no_route", "the TRACE method is not allowed", (("Allow", ""),))
-        self.answer(client, head, started, reply)
+        self.respond(client, head, started, reply)
 
-    def answer(
+    def respond(
         self,
         client: Client,
         head: RequestHead,
@@ -370,54 +379,56 @@ class ProxyServer(Server):
         reply: Reply,
         info: ClientInfo | None = None,
     ) -> None:
-        stats, info = self._stats_without_route(client), info or client.info
-        client.exchange = Exchange(self.worker, stats, None, client, info, head, started)
-        client.exchange.answer(reply)
+        context, info = self._no_route_context(client), info or client.info
+        client.exchange = Exchange(self.worker, context, None, client, info, head, started)
+        client.exchange.respond(reply)
 
-    def refuse(self, client: Client, reply: Reply, octets: bytes) -> None:
-        method, target = asked_for(octets)
+    def reject_bad_request(self, client: Client, reply: Reply, data: bytes) -> None:
+        method, target = request_line_for_log(data)
         head = RequestHead(b"", method, target, 1, RequestFields(b"\r\n"))
-        self.answer(client, head, monotonic(), reply)
+        self.respond(client, head, monotonic(), reply)
 
-    def _stats_without_route(self, client: Client) -> RouteStats:
-        return self.config.stats(client.listener.name, None, "")
+    def _no_route_context(self, client: Client) -> RouteContext:
+        return self.config.route_context(client.listener.name, None, "")
 
-    def _readiness(self) -> Reply:
-        self.ready_asked = True
+    def _readiness_reply(self) -> Reply:
+        self.ready_probed = True
         if self.ready and not self.config.isolated:
             return Reply(200, "ok", body="ready\n")
         return Reply(503, "ok", body="no backend\n" if self.ready else "stopping\n")
 
 
-def _own_address(info: ClientInfo) -> bytes:
+def _address_key(info: ClientInfo) -> bytes:
     """Return the client's address as a hash key, or b"" for a Unix socket client."""
     return b"" if info.address == UNIX else info.address.encode()
 
 
-def _begin(exchange: Exchange, chain: Chain | None, key: bytes, reply: Reply | None) -> None:
+def _start_exchange(
+    exchange: Exchange, chain: PluginChain | None, key: bytes, reply: Reply | None
+) -> None:
     if chain is not None:
-        open_with_plugins(exchange, chain, key, reply)
+        run_request_plugins(exchange, chain, key, reply)
     elif reply is not None:
-        exchange.answer(reply)
+        exchange.respond(reply)
     else:
-        exchange.look(key)
+        exchange.dispatch(key)
 
 
-def _asks_if_ready(client: Client, head: RequestHead) -> bool:
+def _is_readiness_probe(client: Client, head: RequestHead) -> bool:
     ready = client.listener.ready_path
     return ready is not None and head.target == ready.encode()
 
 
-def _own_reply(match: Match) -> Reply:
+def _local_reply_for(match: Match) -> Reply:
     respond = match.route.respond if match.route is not None else None
-    if match.kind is Kind.METHOD_NOT_ALLOWED:
+    if match.kind is MatchKind.METHOD_NOT_ALLOWED:
         allow = (("Allow", ", ".join(match.allow)),)
         return Reply(405, "no_route", "no route allows this method for this path", allow)
     if respond is not None:
-        where = (
+        location = (
             (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
         )
-        return Reply(respond.status, "ok", headers=where, body=respond.body)
-    if match.kind is Kind.NOT_FOUND:
+        return Reply(respond.status, "ok", headers=location, body=respond.body)
+    if match.kind is MatchKind.NOT_FOUND:
         return Reply(404, "no_route", "no route matches, and the listener has no upstream")
     return Reply(503, "no_backend", "the route's upstream is not available on this instance yet")

@@ -17,20 +17,19 @@ import socket
 import sys
 from collections import deque
 
-from lb.ipc import channel as link
-from lb.ipc import child
+from lb.ipc import channel, child
 from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child import SupervisorLink
-from lb.ipc.config_snapshot import Assembly, EditionChange, unpack
+from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTables
-from lb.proxy.cache.purges import Scope
+from lb.proxy.cache.purges import PurgeScope
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.proxy.sockets.tls_contexts import quiet_names
-from lb.support.gc_control import no_collections
-from lb.support.linux import keep_freed_memory
+from lb.proxy.sockets.tls_contexts import suppress_sni_errors
+from lb.support.gc_control import gc_paused
+from lb.support.linux import set_trim_threshold
 from lb.telemetry import daemon_log
-from lb.telemetry.metrics import Meters
+from lb.telemetry.metrics import MetricsWriter
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +39,7 @@ MESSAGES_MAX = 1024  # Pending commands from the supervisor.
 FRAMES_MAX = 65_536  # Frames not yet applied. The publisher may have two snapshots in flight.
 
 # An accept queue: the address as written in the config, and the worker slot that owns it.
-Queue = tuple[str, int]
+AcceptQueue = tuple[str, int]
 
 
 class Worker:
@@ -49,136 +48,150 @@ class Worker:
     def __init__(self, slot: int) -> None:
         self._slot = slot
         self._inbox: asyncio.Queue[tuple[Message, list[int]]] = asyncio.Queue(MESSAGES_MAX)
-        self._held: dict[Queue, socket.socket] = {}  # Received, but not yet accepting.
-        self._open: set[Queue] = set()
-        self._leaving: dict[Queue, bool] = {}  # Queues to close; True if permanently.
-        self._wanted: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
+        self._pending_sockets: dict[
+            AcceptQueue, socket.socket
+        ] = {}  # Received, but not yet accepting.
+        self._open_queues: set[AcceptQueue] = set()
+        self._closing_queues: dict[AcceptQueue, bool] = {}  # Queues to close; True if permanently.
+        self._addresses: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
         self._frames: deque[Frame] = deque()
-        self._assembly = Assembly()
-        self._live_number = 0
+        self._assembly = SnapshotAssembler()
+        self._active_snapshot = 0
         self._serving = False
         self._server: ProxyServer | None = None  # None until the "welcome" message.
-        self._meters: Meters | None = None  # None until the "welcome" message.
+        self._meters: MetricsWriter | None = None  # None until the "welcome" message.
         self._stream: FrameStream | None = None
-        self._drain = 0.0  # Default drain timeout, in seconds.
-        self._end: float | None = None  # Drain timeout in seconds; set when shutdown begins.
-        self._followed = False  # Whether replacement workers take over after this one exits.
+        self._default_drain_s = 0.0  # Default drain timeout, in seconds.
+        self._shutdown_drain_s: float | None = (
+            None  # Drain timeout in seconds; set when shutdown begins.
+        )
+        self._has_successor = False  # Whether replacement workers take over after this one exits.
 
     async def main(self, fd: int) -> int:
         """Run the commands that arrive on descriptor `fd` until shutdown. Return the exit code."""
         self._loop = asyncio.get_running_loop()
-        self._hurry = asyncio.Event()
-        self._post = SupervisorLink(
-            fd, self._on_message, self._orphaned, self._take_asked, self._show_lag
+        self._stop_now = asyncio.Event()
+        self._supervisor = SupervisorLink(
+            fd,
+            self._on_message,
+            self._on_supervisor_exit,
+            self._pop_ready_probed,
+            self._export_loop_lag,
         )
-        while self._end is None:
+        while self._shutdown_drain_s is None:
             message, fds = await self._inbox.get()
-            await self._obey(message, fds)
-            await self._tend_queues()
+            await self._run_command(message, fds)
+            await self._reconcile_queues()
         if self._stream is not None:
             self._stream.close()
         if self._server is not None:
             self._server.ready = False
-            self._server.config.cache.limit(0)  # Disable the cache: purges no longer arrive.
-            await self._finish(self._end)
+            self._server.config.cache.set_memory_limit(
+                0
+            )  # Disable the cache: purges no longer arrive.
+            await self._drain_clients(self._shutdown_drain_s)
             self._server.close()
-        self._post.close()
+        self._supervisor.close()
         return 0
 
-    async def _finish(self, seconds: float) -> None:
+    async def _drain_clients(self, seconds: float) -> None:
         """Drain for up to `seconds`, or until the supervisor orders an immediate stop."""
-        draining = self._loop.create_task(self._listeners.drain(seconds, followed=self._followed))
-        hurrying = self._loop.create_task(self._hurry.wait())
-        await asyncio.wait({draining, hurrying}, return_when=asyncio.FIRST_COMPLETED)
-        hurrying.cancel()
+        draining = self._loop.create_task(
+            self._listeners.drain(seconds, has_successor=self._has_successor)
+        )
+        stopping = self._loop.create_task(self._stop_now.wait())
+        await asyncio.wait({draining, stopping}, return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
         if draining.done():
             draining.result()
         else:
             draining.cancel()
-            await self._listeners.end_the_rest("immediate shutdown was requested")
+            await self._listeners.abort_remaining("immediate shutdown was requested")
 
     # Commands from the supervisor.
 
     def _on_message(self, message: Message, fds: list[int]) -> None:
         if message["kind"] == "stop":
-            self._hurry.set()
+            self._stop_now.set()
         self._inbox.put_nowait((message, fds))
 
-    def _orphaned(self) -> None:
+    def _on_supervisor_exit(self) -> None:
         log.warning(
             "the supervisor has exited, so this worker process is stopping: no longer "
             "accepting connections, finishing in-flight requests"
         )
         # Start draining, because a new supervisor needs to bind the same ports.
-        self._inbox.put_nowait(({"kind": "drain", "seconds": self._drain, "followed": False}, []))
+        self._inbox.put_nowait(
+            ({"kind": "drain", "seconds": self._default_drain_s, "followed": False}, [])
+        )
 
-    async def _obey(self, message: Message, fds: list[int]) -> None:
+    async def _run_command(self, message: Message, fds: list[int]) -> None:
         """Run one command from the supervisor."""
         await {
-            "welcome": self._begin,
-            "sockets": self._take_sockets,
-            "return": self._give_back,
-            "forget": self._forget,
-            "link": self._open_stream,
-            "settings": self._take_settings,
+            "welcome": self._initialise,
+            "sockets": self._receive_sockets,
+            "return": self._return_borrowed_sockets,
+            "forget": self._remove_addresses,
+            "link": self._connect_controller,
+            "settings": self._apply_settings,
             "unready": self._fail_readiness,
             "drain": self._start_drain,
             "stop": self._stop,
-            "reopen": self._reopen,
-            "edition": self._take_edition,
+            "reopen": self._reopen_logs,
+            "edition": self._load_snapshot,
             "tend": self._do_nothing,
         }[message["kind"]](message, fds)
 
-    async def _take_settings(self, message: Message, _: list[int]) -> None:
-        self._drain = message["drain"]
-        daemon_log.adopt(message["log"])
+    async def _apply_settings(self, message: Message, _: list[int]) -> None:
+        self._default_drain_s = message["drain"]
+        daemon_log.apply_settings(message["log"])
 
-    async def _take_edition(self, _: Message, fds: list[int]) -> None:
+    async def _load_snapshot(self, _: Message, fds: list[int]) -> None:
         """
         Apply a snapshot from the previous version, during an upgrade, until a controller is up.
         """
-        edition = unpack(link.unseal(fds[0]))
-        link.close_all(fds)
-        if self._stream is None and edition.number > self._assembly.number:
-            self._install(self._assembly.load(edition))
+        snapshot = unpack(channel.read_memfd(fds[0]))
+        channel.close_fds(fds)
+        if self._stream is None and snapshot.number > self._assembly.number:
+            self._install_snapshot(self._assembly.load(snapshot))
 
     async def _fail_readiness(self, message: Message, _: list[int]) -> None:
-        self._post.beat_now()
+        self._supervisor.send_heartbeat()
         if self._server is not None:
             self._server.ready = False
-            self._listeners.say_goodbye(message["grace"])
+            self._listeners.start_closing_clients(message["grace"])
 
     async def _start_drain(self, message: Message, _: list[int]) -> None:
-        self._end, self._followed = message["seconds"], message["followed"]
+        self._shutdown_drain_s, self._has_successor = message["seconds"], message["followed"]
 
     async def _stop(self, _: Message, __: list[int]) -> None:
-        self._end = 0.0
+        self._shutdown_drain_s = 0.0
 
-    async def _reopen(self, _: Message, __: list[int]) -> None:
+    async def _reopen_logs(self, _: Message, __: list[int]) -> None:
         daemon_log.reopen()
         if self._server is not None:
             self._server.config.reopen_logs()
 
     async def _do_nothing(self, _: Message, __: list[int]) -> None:
-        """Handle "tend", which only wakes the main loop so that it runs `_tend_queues`."""
+        """Handle "tend", which only wakes the main loop so that it runs `_reconcile_queues`."""
 
-    def _take_asked(self) -> bool:
+    def _pop_ready_probed(self) -> bool:
         if self._server is None:
             return False
-        asked, self._server.ready_asked = self._server.ready_asked, False
-        return asked
+        probed, self._server.ready_probed = self._server.ready_probed, False
+        return probed
 
-    def _show_lag(self, seconds: float) -> None:
+    def _export_loop_lag(self, seconds: float) -> None:
         """Export the event loop lag, which indicates an overloaded worker."""
         if self._meters is not None:
             slot = self._meters.gauge("lb_worker_loop_lag_seconds", worker=str(self._slot))
             self._meters.view[slot] = max(0, int(seconds * 1e6))
 
-    async def _begin(self, message: Message, fds: list[int]) -> None:
+    async def _initialise(self, message: Message, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot and shared tables that the supervisor holds."""
-        metrics, edition, tables = fds
-        await self._take_settings(message, [])
-        self._meters = meters = Meters(metrics)
+        metrics, snapshot, tables = fds
+        await self._apply_settings(message, [])
+        self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
             self._loop,
             self._slot,
@@ -191,151 +204,155 @@ class Worker:
         self._server = server
         self._listeners = Listeners(self._loop, server)
         if message["stopping"]:
-            self._listeners.say_goodbye(0.0)
+            self._listeners.start_closing_clients(0.0)
         # Freeze the long-lived objects so that the garbage collector never scans them. There is no
         # garbage to collect before that. Request objects are freed by reference counting, so raise
         # the threshold too: the default of 700 objects is only 40 requests.
-        with no_collections():
-            self._install(self._assembly.load(unpack(link.unseal(edition))))
+        with gc_paused():
+            self._install_snapshot(self._assembly.load(unpack(channel.read_memfd(snapshot))))
             gc.freeze()
         gc.set_threshold(GC_AFTER_OBJECTS)
-        link.close_all(fds)
+        channel.close_fds(fds)
 
     # Accept queues.
 
-    def _queues(self) -> set[Queue]:
-        return self._open | self._held.keys()
+    def _accept_queues(self) -> set[AcceptQueue]:
+        return self._open_queues | self._pending_sockets.keys()
 
-    async def _take_sockets(self, message: Message, fds: list[int]) -> None:
+    async def _receive_sockets(self, message: Message, fds: list[int]) -> None:
         for (address, slot), fd in zip(message["open"], fds, strict=True):
-            assert (address, slot) not in self._held, (
+            assert (address, slot) not in self._pending_sockets, (
                 "internal error: a worker got the same socket twice"
             )
-            self._held[address, slot] = socket.socket(fileno=fd)
+            self._pending_sockets[address, slot] = socket.socket(fileno=fd)
 
-    async def _give_back(self, message: Message, _: list[int]) -> None:
-        lent = {queue for queue in self._queues() if queue[1] == message["slot"]}
-        self._leave(lent, for_good=False)
+    async def _return_borrowed_sockets(self, message: Message, _: list[int]) -> None:
+        borrowed = {queue for queue in self._accept_queues() if queue[1] == message["slot"]}
+        self._close_queues(borrowed, permanent=False)
 
-    async def _forget(self, message: Message, _: list[int]) -> None:
-        given, slots = message["given"], message["slots"]
-        gone = {queue for queue in self._queues() if queue[0] in message["addresses"]}
+    async def _remove_addresses(self, message: Message, _: list[int]) -> None:
+        inherited, slots = message["given"], message["slots"]
+        removed = {queue for queue in self._accept_queues() if queue[0] in message["addresses"]}
         if slots is not None:
-            gone = {queue for queue in gone if queue[1] in slots}
+            removed = {queue for queue in removed if queue[1] in slots}
         # Sockets from the service manager (socket activation) outlive this process and may be used
         # again, so they must not be shut down permanently.
-        kept = {queue for queue in gone if queue[0] in given}
-        self._leave(gone - kept, for_good=True)
-        self._leave(kept, for_good=False)
+        activated = {queue for queue in removed if queue[0] in inherited}
+        self._close_queues(removed - activated, permanent=True)
+        self._close_queues(activated, permanent=False)
 
-    def _leave(self, queues: set[Queue], *, for_good: bool) -> None:
+    def _close_queues(self, queues: set[AcceptQueue], *, permanent: bool) -> None:
         for queue in queues:
-            if queue in self._held:
-                self._held.pop(queue).close()
+            if queue in self._pending_sockets:
+                self._pending_sockets.pop(queue).close()
             else:
-                self._leaving[queue] = for_good
+                self._closing_queues[queue] = permanent
 
-    async def _tend_queues(self) -> None:
+    async def _reconcile_queues(self) -> None:
         """Close removed queues, open those in the snapshot, and report the worker's status."""
-        while self._leaving:
-            queue, for_good = self._leaving.popitem()
-            self._open.discard(queue)
-            lent = queue[1] != self._slot  # This queue was borrowed from another worker.
-            await self._listeners.close(*queue, for_good=for_good, followed=lent and not for_good)
-        for queue in [queue for queue in self._held if queue[0] in self._wanted]:
-            await self._listeners.open(*queue, self._held.pop(queue))
-            self._open.add(queue)
-        self._say_where_we_are()
+        while self._closing_queues:
+            queue, permanent = self._closing_queues.popitem()
+            self._open_queues.discard(queue)
+            borrowed = queue[1] != self._slot  # This queue was borrowed from another worker.
+            await self._listeners.close(
+                *queue, permanent=permanent, has_successor=borrowed and not permanent
+            )
+        for queue in [queue for queue in self._pending_sockets if queue[0] in self._addresses]:
+            await self._listeners.open(*queue, self._pending_sockets.pop(queue))
+            self._open_queues.add(queue)
+        self._report_status()
 
-    def _say_where_we_are(self) -> None:
+    def _report_status(self) -> None:
         """Report "serving" and the active snapshot number, once all its addresses are open."""
         if self._server is None or any(
-            (address, self._slot) not in self._open for address in self._wanted
+            (address, self._slot) not in self._open_queues for address in self._addresses
         ):
             return
         if not self._serving:
             self._serving = True
-            self._post.send("serving")
-        if self._stream is not None and self._assembly.number > self._live_number:
-            self._live_number = self._assembly.number
-            self._stream.send("live", number=self._live_number)
+            self._supervisor.send("serving")
+        if self._stream is not None and self._assembly.number > self._active_snapshot:
+            self._active_snapshot = self._assembly.number
+            self._stream.send("live", number=self._active_snapshot)
 
     # Messages from the controller.
 
-    async def _open_stream(self, _: Message, fds: list[int]) -> None:
+    async def _connect_controller(self, _: Message, fds: list[int]) -> None:
         if self._stream is not None:
             self._stream.close()
         self._frames.clear()  # Drop the old controller's frames; the new one resends the rest.
-        self._stream = await link.open_stream(
-            socket.socket(fileno=fds[0]), self._take_frame, self._stream_ended
+        self._stream = await channel.open_stream(
+            socket.socket(fileno=fds[0]), self._on_frame, self._on_controller_lost
         )
         assembly = self._assembly
         self._stream.send("hello", number=assembly.number, parts=assembly.digests)
-        self._live_number = 0
-        self._say_where_we_are()
+        self._active_snapshot = 0
+        self._report_status()
         if self._server is not None:
             self._server.config.ejections.attach(self._stream.send)
 
-    def _stream_ended(self, stream: FrameStream) -> None:
+    def _on_controller_lost(self, stream: FrameStream) -> None:
         """Make outlier ejection decisions locally until a controller reconnects."""
         if stream is self._stream and self._server is not None:
             self._server.config.ejections.detach()
 
-    def _take_frame(self, stream: FrameStream, frame: Frame) -> None:
+    def _on_frame(self, stream: FrameStream, frame: Frame) -> None:
         if stream is not self._stream:
             return  # The frame is from a controller that has been replaced.
         assert len(self._frames) < FRAMES_MAX, "internal error: too many config updates are queued"
         self._frames.append(frame)
         if len(self._frames) == 1:
-            self._loop.call_soon(self._next_frame)
+            self._loop.call_soon(self._apply_next_frame)
 
-    def _next_frame(self) -> None:
+    def _apply_next_frame(self) -> None:
         """Apply one frame, then yield to the event loop so that requests are not delayed."""
         if not self._frames:
             return
         frame = self._frames[0]
-        understood = False
+        applied = False
         try:
-            self._apply(frame)
-            understood = True
+            self._apply_frame(frame)
+            applied = True
         finally:
-            if not understood and self._stream is not None:
+            if not applied and self._stream is not None:
                 # Keep serving with the current snapshot. The controller sees the stream close and
                 # has this worker replaced.
                 self._frames.clear()
                 self._stream.close()
         self._frames.popleft()
         if self._frames:
-            self._loop.call_soon(self._next_frame)
+            self._loop.call_soon(self._apply_next_frame)
 
-    def _apply(self, frame: Frame) -> None:
+    def _apply_frame(self, frame: Frame) -> None:
         match frame.kind:
             case "part":
                 self._assembly.put(frame.fields["name"], frame.body)
             case "gone":
                 self._assembly.drop(frame.fields["name"])
             case "commit":
-                self._install(self._assembly.commit(frame.fields["number"]))
+                self._install_snapshot(self._assembly.commit(frame.fields["number"]))
             case "cut":
                 assert self._server is not None, "internal error: the worker is not initialized"
-                self._server.config.cut(**frame.fields)
+                self._server.config.abort_backend_requests(**frame.fields)
             case "exchanges" | "clients":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"
                 config, id_ = self._server.config, frame.fields.get("id")
-                told = config.clients() if id_ is None else config.exchanges(id_)
-                self._stream.send("told", told, number=frame.fields["number"])
+                body = config.top_clients_json() if id_ is None else config.requests_json(id_)
+                self._stream.send("told", body, number=frame.fields["number"])
             case "kept":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"
                 number = frame.fields.pop("number")
-                kept = self._server.config.cache.told(self._slot, self._loop.time(), **frame.fields)
-                self._stream.send("told", kept, number=number)
+                entries = self._server.config.cache.describe_url(
+                    self._slot, self._loop.time(), **frame.fields
+                )
+                self._stream.send("told", entries, number=number)
             case "purge":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"
                 scopes = frame.fields["scopes"]
-                self._server.config.purges.add(Scope(*each) for each in scopes)
+                self._server.config.purges.add(PurgeScope(*each) for each in scopes)
                 self._stream.send("told", b"[{}]", number=frame.fields["number"])
             case kind:
                 log.error(
@@ -344,37 +361,37 @@ class Worker:
                     kind,
                 )
 
-    def _install(self, change: EditionChange) -> None:
+    def _install_snapshot(self, change: SnapshotDelta) -> None:
         """Apply a snapshot. Removed addresses stay open until the supervisor says to close them."""
-        if change.plans is not None:
-            self._wanted = frozenset(
-                address for listener in change.plans.listeners for address in listener.addresses
+        if change.config is not None:
+            self._addresses = frozenset(
+                address for listener in change.config.listeners for address in listener.addresses
             )
         assert self._server is not None, "internal error: the worker is not initialized"
         self._server.config.install(
-            change.plans,
+            change.config,
             change.upstreams,
-            change.verdicts,
-            change.material,
+            change.health,
+            change.tls_material,
             change.ejections,
             change.sources,
         )
         if change.blocks is not None:
-            self._server.config.block(change.blocks)
+            self._server.config.set_blocklist(change.blocks)
         if change.purges is not None:
-            self._server.config.purges.adopt(change.purges)
-        if any(queue[0] in self._wanted for queue in self._held):
+            self._server.config.purges.apply_history(change.purges)
+        if any(queue[0] in self._addresses for queue in self._pending_sockets):
             self._inbox.put_nowait(({"kind": "tend"}, []))
-        self._say_where_we_are()
+        self._report_status()
 
 
 def main() -> int:
     """Run a worker process and return its exit code."""
-    words = child.parse_words(fd=int, slot=int)
-    daemon_log.start(f"worker {words.slot}")
-    quiet_names()
-    keep_freed_memory(FREED_BYTES_MAX)
-    return child.main(lambda: Worker(words.slot).main(words.fd))
+    args = child.parse_args(fd=int, slot=int)
+    daemon_log.start(f"worker {args.slot}")
+    suppress_sni_errors()
+    set_trim_threshold(FREED_BYTES_MAX)
+    return child.main(lambda: Worker(args.slot).main(args.fd))
 
 
 if __name__ == "__main__":

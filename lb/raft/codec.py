@@ -33,14 +33,16 @@ _CHUNK: Final = 2
 
 # type, flags, from, to, term, log index and term, commit, hint index and term, ctx length, entry
 # count
-_HEAD: Final = struct.Struct("<BBQQQQQQQQBI")
+_HEADER: Final = struct.Struct("<BBQQQQQQQQBI")
 _ENTRY: Final = struct.Struct("<QQBI")  # index, term, kind, length
 # index, term, voter count, learner count, offset, total, chunk CRC, snapshot CRC, length
-_CHUNK_HEAD: Final = struct.Struct("<QQHHQQIII")
+_CHUNK_HEADER: Final = struct.Struct("<QQHHQQIII")
 _MEMBER: Final = struct.Struct("<Q")
-_ENDS: Final = struct.Struct("<2xQQ")  # The sender and recipient fields of `_HEAD`.
+_FROM_TO: Final = struct.Struct("<2xQQ")  # The sender and recipient fields of `_HEADER`.
 
-_WITH_ENTRIES: Final = frozenset({MessageType.APPEND, MessageType.PROPOSE, MessageType.VOTE_REPLY})
+_TYPES_WITH_ENTRIES: Final = frozenset(
+    {MessageType.APPEND, MessageType.PROPOSE, MessageType.VOTE_REPLY}
+)
 _TYPES: Final = {int(kind): kind for kind in MessageType}
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
@@ -53,7 +55,7 @@ def encode(message: Message) -> bytes:
     """Serialise a message."""
     flags = (_REJECT if message.reject else 0) | (_CHUNK if message.chunk else 0)
     parts = [
-        _HEAD.pack(
+        _HEADER.pack(
             message.type,
             flags,
             message.frm,
@@ -79,7 +81,7 @@ def encode(message: Message) -> bytes:
 def _encode_chunk(chunk: SnapChunk) -> list[bytes]:
     meta = chunk.meta
     voters, learners = sorted(meta.conf.voters), sorted(meta.conf.learners)
-    head = _CHUNK_HEAD.pack(
+    header = _CHUNK_HEADER.pack(
         meta.index,
         meta.term,
         len(voters),
@@ -87,10 +89,10 @@ def _encode_chunk(chunk: SnapChunk) -> list[bytes]:
         chunk.offset,
         chunk.total,
         chunk.crc,
-        chunk.whole_crc,
+        chunk.snapshot_crc,
         len(chunk.data),
     )
-    return [head, *map(_MEMBER.pack, voters), *map(_MEMBER.pack, learners), chunk.data]
+    return [header, *map(_MEMBER.pack, voters), *map(_MEMBER.pack, learners), chunk.data]
 
 
 def decode(data: bytes) -> Message:
@@ -100,45 +102,47 @@ def decode(data: bytes) -> Message:
             f"the Raft message from a cluster member has {len(data)} bytes, more than the limit "
             f"of {MESSAGE_BYTES_MAX}"
         )
-    return _Reader(data).message()
+    return _MessageReader(data).read_message()
 
 
-def ends_of(data: bytes) -> tuple[int, int]:
+def peek_sender_recipient(data: bytes) -> tuple[int, int]:
     """Return only the (sender, recipient) IDs. Raise `BadMessageError` on a truncated header."""
-    refuse(len(data) < _HEAD.size, "truncated")
-    frm, to = _ENDS.unpack_from(data)
+    reject_if(len(data) < _HEADER.size, "truncated")
+    frm, to = _FROM_TO.unpack_from(data)
     return frm, to
 
 
-class _Reader:
+class _MessageReader:
     """A cursor over the bytes of one message."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._offset = 0
 
-    def message(self) -> Message:
-        kind, flags, *numbers, ctx_bytes, count = self._unpack(_HEAD)
-        refuse(kind not in _TYPES, "unknown message type")
-        refuse(flags > _REJECT | _CHUNK, "unknown flags")
-        refuse(max(numbers) > NUMBER_MAX, "a number out of range")
+    def read_message(self) -> Message:
+        kind, flags, *numbers, ctx_bytes, count = self._unpack(_HEADER)
+        reject_if(kind not in _TYPES, "unknown message type")
+        reject_if(flags > _REJECT | _CHUNK, "unknown flags")
+        reject_if(max(numbers) > NUMBER_MAX, "a number out of range")
         frm, to, term, log_index, log_term, commit, hint_index, hint_term = numbers
-        refuse(not frm or not to, "missing sender or recipient")
-        refuse(ctx_bytes > CTX_BYTES_MAX, "the context is too long")
-        refuse(count > ENTRIES_MAX, "too many entries")
+        reject_if(not frm or not to, "missing sender or recipient")
+        reject_if(ctx_bytes > CTX_BYTES_MAX, "the context is too long")
+        reject_if(count > ENTRIES_MAX, "too many entries")
         type_ = _TYPES[kind]
-        refuse(
-            bool(count) and type_ not in _WITH_ENTRIES,
+        reject_if(
+            bool(count) and type_ not in _TYPES_WITH_ENTRIES,
             "entries are not allowed in this message type",
         )
         has_chunk = bool(flags & _CHUNK)
         may_have_chunk = type_ in (MessageType.SNAPSHOT, MessageType.VOTE_REPLY)
-        refuse(has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type")
-        refuse(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
-        ctx = self._take(ctx_bytes)
-        entries = tuple([self._entry() for _ in range(count)])
-        chunk = self._chunk() if has_chunk else None
-        refuse(self._at != len(self._data), "trailing bytes")
+        reject_if(
+            has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type"
+        )
+        reject_if(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
+        ctx = self._read_bytes(ctx_bytes)
+        entries = tuple([self._read_entry() for _ in range(count)])
+        chunk = self._read_chunk() if has_chunk else None
+        reject_if(self._offset != len(self._data), "trailing bytes")
         return Message(
             type=type_,
             frm=frm,
@@ -155,40 +159,40 @@ class _Reader:
             chunk=chunk,
         )
 
-    def _entry(self) -> Entry:
+    def _read_entry(self) -> Entry:
         index, term, kind, size = self._unpack(_ENTRY)
-        refuse(kind not in _KINDS, "unknown entry type")
-        refuse(max(index, term) > NUMBER_MAX, "a number out of range")
-        return Entry(index, term, _KINDS[kind], self._take(size))
+        reject_if(kind not in _KINDS, "unknown entry type")
+        reject_if(max(index, term) > NUMBER_MAX, "a number out of range")
+        return Entry(index, term, _KINDS[kind], self._read_bytes(size))
 
-    def _chunk(self) -> SnapChunk:
-        index, term, voters, learners, offset, total, crc, whole_crc, size = self._unpack(
-            _CHUNK_HEAD
+    def _read_chunk(self) -> SnapChunk:
+        index, term, voters, learners, offset, total, crc, snapshot_crc, size = self._unpack(
+            _CHUNK_HEADER
         )
-        refuse(max(index, term, offset, total) > NUMBER_MAX, "a number out of range")
-        refuse(voters > VOTERS_MAX or learners > LEARNERS_MAX, "too many members")
-        conf = ConfState(self._members(voters), self._members(learners))
-        refuse(bool(conf.voters & conf.learners), "a member that is both voter and learner")
+        reject_if(max(index, term, offset, total) > NUMBER_MAX, "a number out of range")
+        reject_if(voters > VOTERS_MAX or learners > LEARNERS_MAX, "too many members")
+        conf = ConfState(self._read_members(voters), self._read_members(learners))
+        reject_if(bool(conf.voters & conf.learners), "a member that is both voter and learner")
         meta = SnapMeta(index, term, conf)
-        return SnapChunk(meta, offset, total, self._take(size), crc, whole_crc)
+        return SnapChunk(meta, offset, total, self._read_bytes(size), crc, snapshot_crc)
 
-    def _members(self, count: int) -> frozenset[int]:
+    def _read_members(self, count: int) -> frozenset[int]:
         members = [int(self._unpack(_MEMBER)[0]) for _ in range(count)]
         ascending = all(one < other for one, other in zip([0, *members], members, strict=False))
-        refuse(not ascending or max(members, default=0) > NUMBER_MAX, "members out of order")
+        reject_if(not ascending or max(members, default=0) > NUMBER_MAX, "members out of order")
         return frozenset(members)
 
-    def _unpack(self, form: struct.Struct) -> tuple[int, ...]:
-        return form.unpack(self._take(form.size))
+    def _unpack(self, layout: struct.Struct) -> tuple[int, ...]:
+        return layout.unpack(self._read_bytes(layout.size))
 
-    def _take(self, size: int) -> bytes:
-        start = self._at
-        self._at += size
-        refuse(self._at > len(self._data), "truncated")
-        return self._data[start : self._at]
+    def _read_bytes(self, size: int) -> bytes:
+        start = self._offset
+        self._offset += size
+        reject_if(self._offset > len(self._data), "truncated")
+        return self._data[start : self._offset]
 
 
-def refuse(wrong: bool, why: str) -> None:
-    """Raise `BadMessageError` with the reason `why` if `wrong` is true."""
-    if wrong:
-        raise BadMessageError(f"invalid Raft message from a cluster member: {why}")
+def reject_if(invalid: bool, reason: str) -> None:
+    """Raise `BadMessageError` with the reason `reason` if `invalid` is true."""
+    if invalid:
+        raise BadMessageError(f"invalid Raft message from a cluster member: {reason}")

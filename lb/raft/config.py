@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from lb.support.fast_dataclass import dataclass
 
 
@@ -28,7 +28,7 @@ class Config:
     snapshot_bytes_max: int = 64 << 20
     calls_max: int = 4096  # pending proposals and reads
     persists_max: int = 128  # writes that the driver has not yet acknowledged
-    election: ElectionRule = "raft"  # the election algorithm; see the `election` module
+    election: ElectionAlgorithm = "raft"  # the election algorithm; see the `election` module
 
     def __post_init__(self) -> None:
         assert self.id > 0, "internal error: Raft member ID 0 is reserved"

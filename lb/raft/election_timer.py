@@ -14,47 +14,51 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     import random
 
-FIRST_PART: Final = 8  # The first short timeout is about election_ticks / FIRST_PART.
+SHORT_TIMEOUT_DIVISOR: Final = (
+    8  # The first short timeout is about election_ticks / SHORT_TIMEOUT_DIVISOR.
+)
 
 
-class Patience:
-    """The election timer of one member. It runs from tick `began` to tick `ends`."""
+class ElectionTimer:
+    """The election timer of one member. It runs from tick `started_at` to tick `deadline`."""
 
-    __slots__ = ("_election_ticks", "_rng", "_short", "began", "ends")
+    __slots__ = ("_election_ticks", "_rng", "_short_timeout", "deadline", "started_at")
 
     def __init__(self, election_ticks: int, rng: random.Random) -> None:
         self._election_ticks = election_ticks
         self._rng = rng
-        self._short = 0  # The approximate short timeout, or 0 to use the normal timeout.
-        self.began = 0
-        self.ends = 0
+        self._short_timeout = 0  # The approximate short timeout, or 0 to use the normal timeout.
+        self.started_at = 0
+        self.deadline = 0
 
     def restart(self, now: int) -> None:
         """Restart the timer at tick `now` with a new random timeout."""
-        self.began = now
-        self.ends = now + self._draw()
+        self.started_at = now
+        self.deadline = now + self._random_timeout()
 
-    def _draw(self) -> int:
-        short, ticks = self._short, self._election_ticks
+    def _random_timeout(self) -> int:
+        short, ticks = self._short_timeout, self._election_ticks
         if 0 < short < ticks:
             return 1 + self._rng.randrange(short // 2, 2 * short)
         return self._rng.randrange(ticks, 2 * ticks)
 
-    def heard(self) -> None:
+    def use_normal_timeout(self) -> None:
         """Return to the normal timeout, because there is a leader."""
-        self._short = 0
+        self._short_timeout = 0
 
-    def hurry(self, now: int) -> None:
+    def use_short_timeout(self, now: int) -> None:
         """Switch to the short timeout because there is no leader, unless it is already in use."""
-        if self._short in (0, self._election_ticks):
-            self._short = self._first
-            # Leave `began` unchanged: the leader lease check for vote requests depends on it.
-            self.ends = now + self._draw()
+        if self._short_timeout in (0, self._election_ticks):
+            self._short_timeout = self._initial_short_timeout
+            # Leave `started_at` unchanged: the leader lease check for vote requests depends on it.
+            self.deadline = now + self._random_timeout()
 
-    def tried(self) -> None:
+    def back_off(self) -> None:
         """Back off after starting an election, so that a competing candidate has time to win."""
-        self._short = min(max(2 * self._short, self._first), self._election_ticks)
+        self._short_timeout = min(
+            max(2 * self._short_timeout, self._initial_short_timeout), self._election_ticks
+        )
 
     @property
-    def _first(self) -> int:
-        return max(1, self._election_ticks // FIRST_PART)
+    def _initial_short_timeout(self) -> int:
+        return max(1, self._election_ticks // SHORT_TIMEOUT_DIVISOR)

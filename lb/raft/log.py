@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from lb.raft.messages import Entry, Persist, SnapMeta, Snapshot
+from lb.raft.messages import Entry, PersistRequest, SnapMeta, Snapshot
 
 
 class Compacted(LookupError):  # noqa: N818  # Describes a state of the log, not a fault.
@@ -53,21 +53,21 @@ class Log:
     have not yet been overwritten on disk.
     """
 
-    __slots__ = ("_handed", "_tail", "_tail_first", "_view", "restoring")
+    __slots__ = ("_submitted_index", "_tail", "_tail_first", "_view", "pending_snapshot")
 
     def __init__(self, view: LogView) -> None:
         self._view = view
         self._tail: list[Entry] = []
         self._tail_first = view.last + 1
-        self._handed = view.last  # The last index handed to the driver for persisting.
-        self.restoring: Snapshot | None = None  # Received, but not yet durable.
+        self._submitted_index = view.last  # The last index handed to the driver for persisting.
+        self.pending_snapshot: Snapshot | None = None  # Received, but not yet durable.
 
     # --- Queries ------------------------------------------------------------------------------
 
     @property
     def first(self) -> int:
         """The index of the first entry that has not been compacted."""
-        return self.restoring.meta.index + 1 if self.restoring else self._view.first
+        return self.pending_snapshot.meta.index + 1 if self.pending_snapshot else self._view.first
 
     @property
     def last(self) -> int:
@@ -81,7 +81,7 @@ class Log:
     @property
     def stable(self) -> int:
         """The last durable index, or 0 while a received snapshot is being persisted."""
-        return 0 if self.restoring else self._tail_first - 1
+        return 0 if self.pending_snapshot else self._tail_first - 1
 
     @property
     def snapshot(self) -> Snapshot:
@@ -97,15 +97,15 @@ class Log:
         """
         Return the term of an entry. Raise `Compacted` or `Unavailable` if it is not in the log.
         """
-        place = index - self._tail_first
-        if place >= len(self._tail):
+        offset = index - self._tail_first
+        if offset >= len(self._tail):
             raise Unavailable(f"internal error: Raft log entry {index} does not exist yet")
-        if place >= 0:
-            return self._tail[place].term
-        if self.restoring is None:
+        if offset >= 0:
+            return self._tail[offset].term
+        if self.pending_snapshot is None:
             return self._view.term(index)
-        if index == self.restoring.meta.index:
-            return self.restoring.meta.term
+        if index == self.pending_snapshot.meta.index:
+            return self.pending_snapshot.meta.term
         raise Compacted(
             f"Raft log entry {index} is no longer available: old entries were compacted"
         )
@@ -117,14 +117,14 @@ class Log:
         except LookupError:
             return False
 
-    def contradicts(self, index: int, term: int) -> bool:
+    def conflicts_with(self, index: int, term: int) -> bool:
         """Whether the log has a different term at `index`, as far as compaction lets us tell."""
         try:
             return self.term(index) != term
         except Compacted:
             return term > self.term(self.first - 1)  # Terms never decrease along a log.
 
-    def as_complete_as(self, index: int, term: int) -> bool:
+    def is_up_to_date(self, index: int, term: int) -> bool:
         """
         Whether a log that ends at this entry is at least as up-to-date as ours (section 5.4.1).
         """
@@ -132,19 +132,19 @@ class Log:
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
         """Return the entries in [lo, hi) that fit in `max_bytes`, but at least one."""
-        place = lo - self._tail_first
-        if place >= 0:
-            return within(self._tail[place : hi - self._tail_first], max_bytes)
-        if self.restoring is not None:
+        offset = lo - self._tail_first
+        if offset >= 0:
+            return limit_size(self._tail[offset : hi - self._tail_first], max_bytes)
+        if self.pending_snapshot is not None:
             raise Compacted(
                 f"Raft log entry {lo} is no longer available: old entries were compacted"
             )
-        below = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
-        if lo + len(below) < self._tail_first or hi <= self._tail_first:
-            return below
-        return within((*below, *self._tail[: hi - self._tail_first]), max_bytes)
+        durable = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
+        if lo + len(durable) < self._tail_first or hi <= self._tail_first:
+            return durable
+        return limit_size((*durable, *self._tail[: hi - self._tail_first]), max_bytes)
 
-    def last_at_most(self, index: int, term: int) -> tuple[int, int]:
+    def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """
         Return (index, term) of the last entry up to `index` whose term is at most `term`.
 
@@ -153,11 +153,11 @@ class Log:
         """
         index = min(index, self.last)
         try:
-            while (here := self.term(index)) > term:
+            while (found_term := self.term(index)) > term:
                 index -= 1
         except Compacted:
             return index, 0
-        return index, here
+        return index, found_term
 
     # --- Mutations ----------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class Log:
             assert entry.index == self.last + 1, "internal error: the Raft log has a gap"
             self._tail.append(entry)
 
-    def cut(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """Truncate the log, removing `index` and all later entries."""
         assert self.first <= index <= self.last
         if index >= self._tail_first:
@@ -174,44 +174,44 @@ class Log:
         else:
             self._tail.clear()
             self._tail_first = index
-        self._handed = min(self._handed, index - 1)
+        self._submitted_index = min(self._submitted_index, index - 1)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot."""
-        assert self.restoring is None, "internal error: already restoring a Raft snapshot"
-        self.restoring = snapshot
+        assert self.pending_snapshot is None, "internal error: already restoring a Raft snapshot"
+        self.pending_snapshot = snapshot
         self._tail.clear()
         self._tail_first = snapshot.meta.index + 1
-        self._handed = snapshot.meta.index
+        self._submitted_index = snapshot.meta.index
 
     # --- Persistence --------------------------------------------------------------------------
 
     @property
-    def has_unhanded(self) -> bool:
+    def has_entries_to_persist(self) -> bool:
         """Whether any entries have yet to be handed to the driver for persisting."""
-        return self._handed < self.last
+        return self._submitted_index < self.last
 
-    def hand_out(self) -> tuple[Entry, ...]:
+    def take_entries_to_persist(self) -> tuple[Entry, ...]:
         """Return the entries to persist. Each entry is returned only once."""
-        entries = tuple(self._tail[self._handed + 1 - self._tail_first :])
-        self._handed = self.last
+        entries = tuple(self._tail[self._submitted_index + 1 - self._tail_first :])
+        self._submitted_index = self.last
         return entries
 
-    def made_sure(self, index: int, term: int) -> None:
+    def stable_to(self, index: int, term: int) -> None:
         """
         Mark entries up to `index` as durable. That entry must be in both the log and the view.
         """
-        assert self.restoring is None
+        assert self.pending_snapshot is None
         assert self.term(index) == term == self._view.term(index)
         if index >= self._tail_first:
             del self._tail[: index + 1 - self._tail_first]
             self._tail_first = index + 1
 
-    def restored(self) -> None:
+    def finish_restore(self) -> None:
         """Record that the snapshot passed to `restore` is now durable and visible in the view."""
-        assert self.restoring is not None
-        assert self._view.snapshot_meta() == self.restoring.meta
-        self.restoring = None
+        assert self.pending_snapshot is not None
+        assert self._view.snapshot_meta() == self.pending_snapshot.meta
+        self.pending_snapshot = None
 
 
 class MemoryLog:
@@ -244,16 +244,16 @@ class MemoryLog:
     def term(self, index: int) -> int:
         if index == self._base_index:
             return self._base_term
-        return self._entries[self._place(index)].term
+        return self._entries[self._offset_of(index)].term
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
         if lo >= hi:
             return ()
-        self._place(hi - 1)
-        start = self._place(lo)
-        return within(self._entries[start : start + hi - lo], max_bytes)
+        self._offset_of(hi - 1)
+        start = self._offset_of(lo)
+        return limit_size(self._entries[start : start + hi - lo], max_bytes)
 
-    def before(self, index: int, count: int, max_bytes: int) -> int:
+    def trailing_start_index(self, index: int, count: int, max_bytes: int) -> int:
         """
         Return the lowest i for which the entries in (i, index] fit in `count` and `max_bytes`.
         """
@@ -271,8 +271,8 @@ class MemoryLog:
     def snapshot_data(self) -> bytes:
         return self._snapshot.data
 
-    def save(self, persist: Persist, install: Snapshot | None = None) -> None:
-        """Apply a write that has become durable. Call this before `Node.persisted`."""
+    def save(self, persist: PersistRequest, install: Snapshot | None = None) -> None:
+        """Apply a write that has become durable. Call this before `Node.report_persisted`."""
         if persist.snapshot is not None:
             assert install is not None, "internal error: a Raft snapshot has no data"
             assert install.meta == persist.snapshot
@@ -284,10 +284,10 @@ class MemoryLog:
     def append(self, entries: Iterable[Entry]) -> None:
         """Write entries, first truncating any existing entries at or after their index."""
         for entry in entries:
-            place = entry.index - self._base_index - 1
-            assert 0 <= place <= len(self._entries), "internal error: the Raft log has a gap"
-            if place < len(self._entries):
-                del self._entries[place:]
+            offset = entry.index - self._base_index - 1
+            assert 0 <= offset <= len(self._entries), "internal error: the Raft log has a gap"
+            if offset < len(self._entries):
+                del self._entries[offset:]
             self._entries.append(entry)
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
@@ -309,7 +309,7 @@ class MemoryLog:
             del self._entries[: index - self._base_index]
             self._base_index, self._base_term = index, term
 
-    def _place(self, index: int) -> int:
+    def _offset_of(self, index: int) -> int:
         if index <= self._base_index:
             raise Compacted(
                 f"Raft log entry {index} is no longer available: old entries were compacted"
@@ -319,7 +319,7 @@ class MemoryLog:
         return index - self._base_index - 1
 
 
-def within(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:
+def limit_size(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:
     """Return the longest prefix that fits in `max_bytes`, but at least one entry."""
     size = 0
     for count, entry in enumerate(entries):

@@ -1,8 +1,8 @@
 """
 Data types of the consensus core: messages, persistent state and work for the driver.
 
-All values are immutable. Member IDs are positive integers and are never reused; 0 (`NOBODY`) means
-no member.
+All values are immutable. Member IDs are positive integers and are never reused; 0 (`NO_MEMBER`)
+means no member.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 from lb.errors import AccordError
 from lb.support.fast_dataclass import dataclass
 
-NOBODY: Final = 0
+NO_MEMBER: Final = 0
 ENTRY_OVERHEAD: Final = 24  # bytes added to an entry's data size, for framing and size limits
 
 
@@ -86,7 +86,7 @@ class HardState:
     """Persistent state. It is a single record because term and vote must change atomically."""
 
     term: int = 0
-    vote: int = NOBODY
+    vote: int = NO_MEMBER
     commit: int = 0  # may lag behind the true commit index, but never exceeds it
 
 
@@ -129,7 +129,7 @@ class SnapChunk:
     total: int  # bytes of the whole snapshot
     data: bytes
     crc: int  # CRC-32C of `data`
-    whole_crc: int  # CRC-32C of all `total` bytes
+    snapshot_crc: int  # CRC-32C of all `total` bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,9 +152,9 @@ class Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Persist:
+class PersistRequest:
     """
-    A write that must be durable before the messages in `then_send` are sent.
+    A write that must be durable before the messages in `send_after` are sent.
 
     The driver must perform every write, atomically and in `seq` order. Writing an entry truncates
     any existing entries at or after its index. If `snapshot` is set, its file must be durable
@@ -166,7 +166,7 @@ class Persist:
     entries: tuple[Entry, ...]
     snapshot: SnapMeta | None
     must_sync: bool  # False if there is nothing to write and only the ordering matters
-    then_send: tuple[Message, ...]
+    send_after: tuple[Message, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ class ReadState:
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class ProposalPosition:
     """A proposal's log position. It succeeded only if the entry applied at `index` has `term`."""
 
     ctx: bytes
@@ -189,17 +189,17 @@ class Placed:
 class CallOutcome(Enum):
     """Whether a failed call may still have taken effect."""
 
-    NOT_DONE = "not done, for certain"
+    NOT_APPLIED = "not done, for certain"
     UNKNOWN = "may be done yet, or be done already"
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class FailedCall:
     """A proposal or read that this member no longer tracks."""
 
     ctx: bytes
     outcome: CallOutcome
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,21 +219,21 @@ class Ready:
     2. If `install` is set, make the snapshot file durable. Its `persist` refers to it, and no
        other `persist` is returned until that one is acknowledged.
     3. Make `persist` durable, apply it to the node's `LogView`, call `node.persisted(seq)`, and
-       only then send `then_send`. This may be asynchronous; later writes queue behind it.
+       only then send `send_after`. This may be asynchronous; later writes queue behind it.
     4. If `install` is set, load it into the state machine once it is persisted, and call
        `node.applied(install.meta.index)`.
     5. Apply `apply` in order, after all earlier batches, and call `node.applied(index)`.
-    6. Notify the callers listed in `placed`, `reads` and `dropped`.
+    6. Notify the callers listed in `positions`, `reads` and `dropped`.
     """
 
     soft: SoftState | None = None  # None if unchanged
     send_now: tuple[Message, ...] = ()
-    persist: Persist | None = None
+    persist: PersistRequest | None = None
     apply: tuple[Entry, ...] = ()
     install: Snapshot | None = None
     reads: tuple[ReadState, ...] = ()
-    dropped: tuple[Failed, ...] = ()
-    placed: tuple[Placed, ...] = ()
+    dropped: tuple[FailedCall, ...] = ()
+    positions: tuple[ProposalPosition, ...] = ()
 
 
 class ProgressState(Enum):
@@ -271,20 +271,20 @@ class Status:
     conf: ConfState  # the active configuration
     transferee: int
     peers: dict[int, PeerStatus]  # empty unless this member is the leader
-    passed_over: dict[str, int]  # number of ignored messages, by reason
+    dropped_messages: dict[str, int]  # number of ignored messages, by reason
 
 
 class NotLeader(AccordError):  # noqa: N818  # A redirect more than an error.
-    """This member is not the leader. `leader` is the known leader, or `NOBODY`."""
+    """This member is not the leader. `leader` is the known leader, or `NO_MEMBER`."""
 
     def __init__(self, leader: int) -> None:
         super().__init__("this member is not the cluster leader", "send the request to the leader")
         self.leader = leader
 
 
-class Dropped(AccordError):  # noqa: N818  # An outcome more than an error.
+class ProposalDropped(AccordError):  # noqa: N818  # An outcome more than an error.
     """The request was rejected and definitely had no effect."""
 
 
-class Deferred(Dropped):
+class LeaderChanging(ProposalDropped):
     """The request was rejected only because the leader is changing. It can be retried shortly."""

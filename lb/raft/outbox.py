@@ -1,9 +1,9 @@
 """
 Orders outgoing messages after the disk writes that they depend on.
 
-Every message goes through `send`. If its type is in `PROMISES`, or it carries a term that is not
-yet durable, it waits for the next write and all earlier ones. The only way to send a message too
-early is therefore to omit its type from `PROMISES`.
+Every message goes through `send`. If its type is in `NEEDS_DURABILITY`, or it carries a term that
+is not yet durable, it waits for the next write and all earlier ones. The only way to send a message
+too early is therefore to omit its type from `NEEDS_DURABILITY`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections import deque
 from typing import Final
 
 from lb.raft.log import Log
-from lb.raft.messages import HardState, Message, MessageType, Persist
+from lb.raft.messages import HardState, Message, MessageType, PersistRequest
 from lb.support.fast_dataclass import dataclass
 
 # The maximum number of messages waiting for the disk. Further messages are dropped, which the
 # protocol tolerates like network loss.
 WAITING_MAX: Final = 8192
 
-PROMISES: Final = frozenset(
+NEEDS_DURABILITY: Final = frozenset(
     {
         MessageType.VOTE,  # RequestVote implies that the candidate has voted for itself.
         MessageType.VOTE_REPLY,
@@ -28,12 +28,12 @@ PROMISES: Final = frozenset(
     }
 )
 # These messages carry a future term that no member has entered yet.
-WITHOUT_OUR_TERM: Final = frozenset({MessageType.PRE_VOTE})
+FUTURE_TERM_TYPES: Final = frozenset({MessageType.PRE_VOTE})
 
 
 @dataclass(slots=True)
-class _Write:
-    """A `Persist` that the driver has not yet acknowledged."""
+class _PendingWrite:
+    """A `PersistRequest` that the driver has not yet acknowledged."""
 
     seq: int
     hard: HardState
@@ -42,7 +42,7 @@ class _Write:
 
 
 @dataclass(frozen=True, slots=True)
-class Sure:
+class DurableProgress:
     """What became durable: the last entry's (index, term), and whether a snapshot did."""
 
     last: tuple[int, int] | None
@@ -52,42 +52,50 @@ class Sure:
 class Outbox:
     """The outgoing messages and pending writes of one member."""
 
-    __slots__ = ("_asked", "_later", "_now", "_seq", "_writes", "_writes_max", "sure")
+    __slots__ = (
+        "_send_after",
+        "_send_now",
+        "_seq",
+        "_submitted",
+        "_writes",
+        "_writes_max",
+        "durable",
+    )
 
     def __init__(self, hard: HardState, writes_max: int) -> None:
-        self.sure = hard  # The durable state.
-        self._asked = hard  # The durable state once all pending writes complete.
+        self.durable = hard  # The durable state.
+        self._submitted = hard  # The durable state once all pending writes complete.
         self._writes_max = writes_max
-        self._writes: deque[_Write] = deque()
+        self._writes: deque[_PendingWrite] = deque()
         self._seq = 0
-        self._now: list[Message] = []
-        self._later: list[Message] = []
+        self._send_now: list[Message] = []
+        self._send_after: list[Message] = []
 
     def send(self, message: Message) -> bool:
         """Queue a message. Return False if it was dropped because too many are waiting."""
         if not self._must_wait(message):
-            self._now.append(message)
-        elif len(self._later) < WAITING_MAX:
-            self._later.append(message)
+            self._send_now.append(message)
+        elif len(self._send_after) < WAITING_MAX:
+            self._send_after.append(message)
         else:
             return False
         return True
 
     def _must_wait(self, message: Message) -> bool:
-        if message.type in PROMISES:
+        if message.type in NEEDS_DURABILITY:
             return True
-        return message.term > self.sure.term and message.type not in WITHOUT_OUR_TERM
+        return message.term > self.durable.term and message.type not in FUTURE_TERM_TYPES
 
     # --- Output for the driver ----------------------------------------------------------------
 
     def has_work(self, hard: HardState, log: Log) -> bool:
-        """Whether `hand_out` would return anything."""
-        return bool(self._now) or (
-            self._may_write and (bool(self._later) or self._must_write(hard, log))
+        """Whether `take_work` would return anything."""
+        return bool(self._send_now) or (
+            self._can_write and (bool(self._send_after) or self._must_write(hard, log))
         )
 
     @property
-    def _may_write(self) -> bool:
+    def _can_write(self) -> bool:
         if len(self._writes) >= self._writes_max:
             return False
         return not any(write.restores for write in self._writes)
@@ -96,63 +104,69 @@ class Outbox:
         """
         Whether a write is needed. A change of the commit index alone waits for the next write.
         """
-        asked = self._asked
+        submitted = self._submitted
         return (
-            log.has_unhanded
-            or (hard.term, hard.vote) != (asked.term, asked.vote)
-            or self._is_new(log)
+            log.has_entries_to_persist
+            or (hard.term, hard.vote) != (submitted.term, submitted.vote)
+            or self._has_new_snapshot(log)
         )
 
-    def _is_new(self, log: Log) -> bool:
+    def _has_new_snapshot(self, log: Log) -> bool:
         """Whether a received snapshot has yet to be handed to the driver."""
-        return log.restoring is not None and not any(write.restores for write in self._writes)
+        return log.pending_snapshot is not None and not any(
+            write.restores for write in self._writes
+        )
 
-    def hand_out(self, hard: HardState, log: Log) -> tuple[tuple[Message, ...], Persist | None]:
+    def take_work(
+        self, hard: HardState, log: Log
+    ) -> tuple[tuple[Message, ...], PersistRequest | None]:
         """
         Return the messages to send now, and the next write with the messages that wait for it.
         """
         persist = None
-        if self._may_write:
+        if self._can_write:
             if self._must_write(hard, log):
-                persist = self._write(hard, log)
-            elif self._writes and self._later:
+                persist = self._start_write(hard, log)
+            elif self._writes and self._send_after:
                 # There is nothing new to write, but these messages depend on writes that are still
                 # in progress.
-                persist = self._persist(None, log, restores=False, must_sync=False)
+                persist = self._build_persist(None, log, restores=False, must_sync=False)
             else:
-                self._now += self._later  # Everything that they depend on is durable.
-                self._later.clear()
-        now = tuple(self._now)
-        self._now.clear()
-        return now, persist
+                self._send_now += self._send_after  # Everything that they depend on is durable.
+                self._send_after.clear()
+        send_now = tuple(self._send_now)
+        self._send_now.clear()
+        return send_now, persist
 
-    def _write(self, hard: HardState, log: Log) -> Persist:
-        changed = hard if hard != self._asked else None
-        self._asked = hard
-        return self._persist(changed, log, restores=self._is_new(log), must_sync=True)
+    def _start_write(self, hard: HardState, log: Log) -> PersistRequest:
+        changed = hard if hard != self._submitted else None
+        self._submitted = hard
+        return self._build_persist(
+            changed, log, restores=self._has_new_snapshot(log), must_sync=True
+        )
 
-    def _persist(
+    def _build_persist(
         self, hard: HardState | None, log: Log, restores: bool, must_sync: bool
-    ) -> Persist:
-        entries = log.hand_out() if must_sync else ()
+    ) -> PersistRequest:
+        entries = log.take_entries_to_persist() if must_sync else ()
         last = (entries[-1].index, entries[-1].term) if entries else None
         self._seq += 1
-        self._writes.append(_Write(self._seq, self._asked, last, restores))
-        restoring = log.restoring if restores else None
-        persist = Persist(
+        self._writes.append(_PendingWrite(self._seq, self._submitted, last, restores))
+        restoring = log.pending_snapshot if restores else None
+        persist = PersistRequest(
             seq=self._seq,
             hard=hard,
             entries=entries,
             snapshot=restoring.meta if restoring else None,
             must_sync=must_sync,
-            then_send=tuple(self._later),
+            send_after=tuple(self._send_after),
         )
-        self._later.clear()
+        self._send_after.clear()
         return persist
 
     # --- Truncation and write completion ------------------------------------------------------
 
-    def cut(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """
         Record that the log was truncated at `index`.
 
@@ -163,19 +177,19 @@ class Outbox:
             if write.last is not None and write.last[0] >= index:
                 write.last = None
 
-    def restart(self) -> None:
+    def on_snapshot_restore(self) -> None:
         """Record that a snapshot replaced the log, so pending writes no longer count for it."""
         for write in self._writes:
             write.last = None
 
-    def acknowledge(self, seq: int) -> Sure:
+    def on_persisted(self, seq: int) -> DurableProgress:
         """Record that all writes up to `seq` are durable, and return what they covered."""
         assert seq <= self._seq, "internal error: an unknown Raft write was acknowledged"
         last = None
         restored = False
         while self._writes and self._writes[0].seq <= seq:
             write = self._writes.popleft()
-            self.sure = write.hard
+            self.durable = write.hard
             last = write.last or last
             restored = restored or write.restores
-        return Sure(last, restored)
+        return DurableProgress(last, restored)

@@ -1,7 +1,7 @@
 """
 Tracks pending proposals and reads ("calls") on the member that received them.
 
-Every call ends with a log position, a confirmed read index, or a `Failed` if this member can no
+Every call ends with a log position, a confirmed read index, or a `FailedCall` if this member can no
 longer track it. No call is lost when the leader or term changes.
 """
 
@@ -10,47 +10,49 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from lb.raft.messages import CallOutcome, Dropped, Failed, Placed, ReadState
+from lb.raft.messages import CallOutcome, FailedCall, ProposalDropped, ProposalPosition, ReadState
 from lb.support.fast_dataclass import dataclass
 
 if TYPE_CHECKING:
     import random
 
-NUMBER_BYTES: Final = 8
-FIRST_NUMBER_MAX: Final = 1 << 62
+ID_BYTES: Final = 8
+FIRST_ID_MAX: Final = 1 << 62
 
 
-def encode_number(number: int) -> bytes:
+def encode_ctx_id(call_id: int) -> bytes:
     """Encode the ID of a forwarded call or of a read round as a message `ctx`."""
-    return number.to_bytes(NUMBER_BYTES, "big")
+    return call_id.to_bytes(ID_BYTES, "big")
 
 
-def decode_number(ctx: bytes) -> int:
-    """Decode the result of `encode_number`. Return 0 if `ctx` has the wrong length."""
-    return int.from_bytes(ctx, "big") if len(ctx) == NUMBER_BYTES else 0
+def decode_ctx_id(ctx: bytes) -> int:
+    """Decode the result of `encode_ctx_id`. Return 0 if `ctx` has the wrong length."""
+    return int.from_bytes(ctx, "big") if len(ctx) == ID_BYTES else 0
 
 
 @dataclass(frozen=True, slots=True)
-class _Forwarded:
+class _ForwardedCall:
     ctx: bytes
     is_read: bool
-    until: int  # deadline, in ticks
+    deadline: int  # deadline, in ticks
 
-    def failed(self, why: str) -> Failed:
+    def to_failure(self, reason: str) -> FailedCall:
         """Build the failure. A read has no effect, but a proposal may be in the leader's log."""
-        return Failed(self.ctx, CallOutcome.NOT_DONE if self.is_read else CallOutcome.UNKNOWN, why)
+        return FailedCall(
+            self.ctx, CallOutcome.NOT_APPLIED if self.is_read else CallOutcome.UNKNOWN, reason
+        )
 
 
-class Calls:
-    """The pending calls of one member. `take` returns their results."""
+class PendingCalls:
+    """The pending calls of one member. `take_results` returns their results."""
 
     __slots__ = (
         "_calls_max",
         "_failed",
         "_forwarded",
-        "_number",
+        "_last_id",
         "_pending",
-        "_placed",
+        "_positions",
         "_reads",
     )
 
@@ -58,109 +60,113 @@ class Calls:
         self._calls_max = calls_max
         # Start at a random ID so that a late response to a call from before a restart is not
         # mistaken for the response to a new call.
-        self._number = rng.randrange(1, FIRST_NUMBER_MAX)
-        self._forwarded: dict[int, _Forwarded] = {}
-        self._pending: deque[Placed] = deque()  # In the log, but not known to be committed.
+        self._last_id = rng.randrange(1, FIRST_ID_MAX)
+        self._forwarded: dict[int, _ForwardedCall] = {}
+        self._pending: deque[ProposalPosition] = (
+            deque()
+        )  # In the log, but not known to be committed.
         self._reads: deque[ReadState] = deque()  # Confirmed, waiting for their index to be applied.
-        self._placed: list[Placed] = []
-        self._failed: list[Failed] = []
+        self._positions: list[ProposalPosition] = []
+        self._failed: list[FailedCall] = []
 
     # --- Forwarded calls ----------------------------------------------------------------------
 
-    def forward(self, ctx: bytes, is_read: bool, until: int) -> bytes:
+    def track_forwarded(self, ctx: bytes, is_read: bool, deadline: int) -> bytes:
         """
         Record a call that is forwarded to the leader, and return the ID to send with it.
 
         Args:
             ctx: The caller's identifier for the call.
             is_read: True for a read, False for a proposal.
-            until: The tick at which the call times out.
+            deadline: The tick at which the call times out.
 
         Raises:
             Dropped: Too many calls are pending.
         """
-        self.check_room()
-        self._number += 1
-        self._forwarded[self._number] = _Forwarded(ctx, is_read, until)
-        return encode_number(self._number)
+        self.check_capacity()
+        self._last_id += 1
+        self._forwarded[self._last_id] = _ForwardedCall(ctx, is_read, deadline)
+        return encode_ctx_id(self._last_id)
 
-    def check_room(self) -> None:
-        """Raise `Dropped` if the limit on pending calls has been reached."""
+    def check_capacity(self) -> None:
+        """Raise `ProposalDropped` if the limit on pending calls has been reached."""
         if len(self._forwarded) + len(self._pending) + len(self._reads) >= self._calls_max:
-            raise Dropped(
+            raise ProposalDropped(
                 "too many calls are waiting for a response from the Raft leader",
                 "try again in a moment",
             )
 
-    def answered(self, name: bytes, is_read: bool) -> bytes | None:
-        """Remove the forwarded call with ID `name` and return its ctx, or None if it is unknown."""
-        number = decode_number(name)
-        call = self._forwarded.get(number)
+    def pop_forwarded(self, encoded_id: bytes, is_read: bool) -> bytes | None:
+        """
+        Remove the forwarded call with ID `encoded_id` and return its ctx, or None if it is unknown.
+        """
+        call_id = decode_ctx_id(encoded_id)
+        call = self._forwarded.get(call_id)
         if call is None or call.is_read is not is_read:
             return None
-        del self._forwarded[number]
+        del self._forwarded[call_id]
         return call.ctx
 
-    def expire(self, now: int) -> None:
+    def fail_expired(self, now: int) -> None:
         """Fail forwarded calls that have timed out by tick `now`. Calls are in deadline order."""
         while self._forwarded:
-            number, call = next(iter(self._forwarded.items()))
-            if call.until > now:
+            call_id, call = next(iter(self._forwarded.items()))
+            if call.deadline > now:
                 return
-            del self._forwarded[number]
-            self._failed.append(call.failed("the leader did not respond"))
+            del self._forwarded[call_id]
+            self._failed.append(call.to_failure("the leader did not respond"))
 
     # --- Call outcomes ------------------------------------------------------------------------
 
-    def place(self, ctx: bytes, index: int, term: int) -> None:
+    def record_position(self, ctx: bytes, index: int, term: int) -> None:
         """Record the log position that a proposal was assigned."""
-        placed = Placed(ctx, index, term)
-        self._placed.append(placed)
-        self._pending.append(placed)
+        position = ProposalPosition(ctx, index, term)
+        self._positions.append(position)
+        self._pending.append(position)
 
-    def committed(self, commit: int) -> None:
+    def release_committed(self, commit: int) -> None:
         """Stop tracking proposals up to `commit`. Applying the entries reveals their outcome."""
         while self._pending and self._pending[0].index <= commit:
             self._pending.popleft()
 
-    def confirm(self, ctx: bytes, index: int) -> None:
+    def confirm_read(self, ctx: bytes, index: int) -> None:
         """Record that a read may be served once `index` has been applied."""
         self._reads.append(ReadState(ctx, index))
 
-    def fail(self, ctx: bytes, outcome: CallOutcome, why: str) -> None:
+    def fail(self, ctx: bytes, outcome: CallOutcome, reason: str) -> None:
         """Record that a call has failed."""
-        self._failed.append(Failed(ctx, outcome, why))
+        self._failed.append(FailedCall(ctx, outcome, reason))
 
-    def fail_all(self, commit: int, why: str) -> None:
+    def fail_all(self, commit: int, reason: str) -> None:
         """
         Fail all calls that depended on the previous leader or term.
 
         A proposal whose index is above `commit` may still be committed later, so its outcome is
         UNKNOWN.
         """
-        self._failed += [call.failed(why) for call in self._forwarded.values()]
+        self._failed += [call.to_failure(reason) for call in self._forwarded.values()]
         self._forwarded.clear()
-        for placed in self._pending:
-            if placed.index > commit:
-                self.fail(placed.ctx, CallOutcome.UNKNOWN, why)
+        for position in self._pending:
+            if position.index > commit:
+                self.fail(position.ctx, CallOutcome.UNKNOWN, reason)
         self._pending.clear()
 
     # --- Output for the driver ----------------------------------------------------------------
 
-    def has_news(self, applied: int) -> bool:
-        """Whether `take` would return anything."""
-        return bool(self._placed or self._failed) or (
+    def has_results(self, applied: int) -> bool:
+        """Whether `take_results` would return anything."""
+        return bool(self._positions or self._failed) or (
             bool(self._reads) and self._reads[0].index <= applied
         )
 
-    def take(
+    def take_results(
         self, applied: int
-    ) -> tuple[tuple[Placed, ...], tuple[ReadState, ...], tuple[Failed, ...]]:
+    ) -> tuple[tuple[ProposalPosition, ...], tuple[ReadState, ...], tuple[FailedCall, ...]]:
         """Return the placed proposals, servable reads and failures since the previous call."""
         reads = []
         while self._reads and self._reads[0].index <= applied:
             reads.append(self._reads.popleft())
-        placed, failed = tuple(self._placed), tuple(self._failed)
-        self._placed.clear()
+        position, failed = tuple(self._positions), tuple(self._failed)
+        self._positions.clear()
         self._failed.clear()
-        return placed, tuple(reads), failed
+        return position, tuple(reads), failed

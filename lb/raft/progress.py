@@ -17,7 +17,7 @@ import google_crc32c
 
 from lb.raft.messages import Entry, PeerStatus, ProgressState, SnapChunk, Snapshot
 
-RESENT_MAX: Final = 5  # Resends of one snapshot chunk before the transfer is abandoned.
+RESENDS_MAX: Final = 5  # Resends of one snapshot chunk before the transfer is abandoned.
 
 
 class Inflights:
@@ -35,7 +35,7 @@ class Inflights:
         return len(self._sent)
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether the window has reached its message or byte limit."""
         return len(self._sent) >= self._count_max or self._bytes >= self._bytes_max
 
@@ -44,7 +44,7 @@ class Inflights:
         self._sent.append((last, size))
         self._bytes += size
 
-    def free(self, match: int) -> None:
+    def free_up_to(self, match: int) -> None:
         """Release the messages that are acknowledged up to index `match`."""
         while self._sent and self._sent[0][0] <= match:
             self._bytes -= self._sent.popleft()[1]
@@ -56,45 +56,47 @@ class Inflights:
 
 
 @dataclass(slots=True)
-class Sending:
+class SnapshotTransfer:
     """A snapshot transfer to one follower, with one chunk in flight at a time."""
 
     snapshot: Snapshot
-    whole_crc: int
-    asked_at: int  # the tick at which the current chunk was sent
+    snapshot_crc: int
+    sent_at: int  # the tick at which the current chunk was sent
     offset: int = 0  # byte offset of the current chunk; all earlier bytes have arrived
-    resent: int = 0
+    resends: int = 0
 
-    def chunk(self, size: int) -> SnapChunk:
+    def current_chunk(self, size: int) -> SnapChunk:
         """Return the chunk at the current offset, of at most `size` bytes."""
-        return chunk_of(self.snapshot, self.offset, size, self.whole_crc)
+        return make_snapshot_chunk(self.snapshot, self.offset, size, self.snapshot_crc)
 
 
-def chunk_of(snapshot: Snapshot, offset: int, size: int, whole_crc: int | None = None) -> SnapChunk:
-    """Return up to `size` bytes of a snapshot as a chunk. `whole_crc` is computed if omitted."""
+def make_snapshot_chunk(
+    snapshot: Snapshot, offset: int, size: int, snapshot_crc: int | None = None
+) -> SnapChunk:
+    """Return up to `size` bytes of a snapshot as a chunk. `snapshot_crc` is computed if omitted."""
     data = snapshot.data[offset : offset + size]
-    whole = google_crc32c.value(snapshot.data) if whole_crc is None else whole_crc
+    crc = google_crc32c.value(snapshot.data) if snapshot_crc is None else snapshot_crc
     total = len(snapshot.data)
-    return SnapChunk(snapshot.meta, offset, total, data, google_crc32c.value(data), whole)
+    return SnapChunk(snapshot.meta, offset, total, data, google_crc32c.value(data), crc)
 
 
 class Progress:
     """The leader's view of one follower. Only the `become_...` methods change `state`."""
 
     __slots__ = (
-        "asked",
         "commit_sent",
-        "due",
-        "heard_at",
+        "force_send",
         "inflights",
+        "last_contact",
         "match",
+        "needs_flush",
         "next",
         "paused",
-        "round_at",
         "round_end",
+        "round_started_at",
         "round_ticks",
-        "sending",
         "state",
+        "transfer",
     )
 
     def __init__(self, last: int, inflights: Inflights, now: int) -> None:
@@ -103,12 +105,12 @@ class Progress:
         self.next = last + 1
         self.inflights = inflights
         self.paused = False  # Sending is paused until an AppendEntries or heartbeat response.
-        self.due = True  # There may be something to send; see `Leadership.flush`.
-        self.asked = True  # Send an AppendEntries even if it has no entries.
+        self.needs_flush = True  # There may be something to send; see `Leader.flush`.
+        self.force_send = True  # Send an AppendEntries even if it has no entries.
         self.commit_sent = 0
-        self.heard_at = now
-        self.sending: Sending | None = None
-        self.round_at = now
+        self.last_contact = now
+        self.transfer: SnapshotTransfer | None = None
+        self.round_started_at = now
         self.round_end = last
         self.round_ticks: int | None = None  # Duration of the last completed catch-up round.
 
@@ -118,49 +120,49 @@ class Progress:
         """Search for the point where the logs match, one AppendEntries at a time."""
         if self.state is not ProgressState.PROBE:  # In-flight messages may have been lost.
             self.next = self.match + 1
-        self._enter(ProgressState.PROBE)
+        self._reset_state(ProgressState.PROBE)
 
     def become_replicate(self) -> None:
         """Start pipelining entries, now that the logs are known to match up to `match`."""
         self.next = self.match + 1
-        self._enter(ProgressState.REPLICATE)
+        self._reset_state(ProgressState.REPLICATE)
 
     def become_snapshot(self, snapshot: Snapshot, now: int) -> None:
         """Start a snapshot transfer at tick `now`. No AppendEntries are sent in this state."""
-        self._enter(ProgressState.SNAPSHOT)
-        self.sending = Sending(snapshot, google_crc32c.value(snapshot.data), now)
+        self._reset_state(ProgressState.SNAPSHOT)
+        self.transfer = SnapshotTransfer(snapshot, google_crc32c.value(snapshot.data), now)
 
-    def _enter(self, state: ProgressState) -> None:
+    def _reset_state(self, state: ProgressState) -> None:
         self.state = state
         self.paused = False
         self.inflights.clear()
-        self.sending = None
-        self.due = True
+        self.transfer = None
+        self.needs_flush = True
 
     # --- Requests and responses ---------------------------------------------------------------
 
-    def sent(self, entries: Sequence[Entry]) -> None:
+    def on_entries_sent(self, entries: Sequence[Entry]) -> None:
         """Record that an AppendEntries was sent."""
-        self.asked = False
+        self.force_send = False
         if self.state is ProgressState.PROBE:
             self.paused = True  # Wait to learn whether the logs match here.
         elif entries:
             self.next = entries[-1].index + 1
             self.inflights.add(entries[-1].index, sum(entry.size for entry in entries))
-        if self.inflights.full:
+        if self.inflights.is_full:
             self.paused = True
 
-    def acknowledge(self, index: int) -> bool:
+    def on_append_accepted(self, index: int) -> bool:
         """Record that the follower's log matches up to `index`. Return False if this is stale."""
         if index < self.match or (index == self.match and self.state is not ProgressState.PROBE):
             return False
         self.match = index
         self.next = max(self.next, index + 1)
-        self.inflights.free(index)
+        self.inflights.free_up_to(index)
         self.paused = False
         return True
 
-    def refuse(self, rejected: int, hint: int) -> bool:
+    def on_append_rejected(self, rejected: int, hint: int) -> bool:
         """
         Handle a rejected AppendEntries by moving `next` back.
 
@@ -184,31 +186,31 @@ class Progress:
         self.paused = False
         return True
 
-    def count_round(self, last: int, now: int) -> None:
+    def update_catch_up_round(self, last: int, now: int) -> None:
         """End the catch-up round if the follower has all entries that existed when it started."""
         if self.match >= self.round_end:
-            self.round_ticks = now - self.round_at
-            self.round_at, self.round_end = now, last
+            self.round_ticks = now - self.round_started_at
+            self.round_started_at, self.round_end = now, last
 
-    def keeps_up(self, patience: int) -> bool:
+    def is_caught_up(self, timeout_ticks: int) -> bool:
         """
-        Whether the last catch-up round took less than `patience` ticks.
+        Whether the last catch-up round took less than `timeout_ticks` ticks.
 
         If so, promoting this member to voter will not stall commits.
         """
-        return self.round_ticks is not None and self.round_ticks < patience
+        return self.round_ticks is not None and self.round_ticks < timeout_ticks
 
-    def status(self, now: int, patience: int) -> PeerStatus:
+    def status(self, now: int, timeout_ticks: int) -> PeerStatus:
         return PeerStatus(
             state=self.state,
             match=self.match,
             next=self.next,
             inflight=len(self.inflights),
-            recent_active=now - self.heard_at < patience,
-            caught_up=self.keeps_up(patience),
+            recent_active=now - self.last_contact < timeout_ticks,
+            caught_up=self.is_caught_up(timeout_ticks),
         )
 
-    def check(self, last: int) -> None:
+    def check_invariants(self, last: int) -> None:
         """Assert the invariants. `last` is the leader's last log index."""
         assert self.match < self.next <= last + 1
-        assert (self.sending is not None) is (self.state is ProgressState.SNAPSHOT)
+        assert (self.transfer is not None) is (self.state is ProgressState.SNAPSHOT)

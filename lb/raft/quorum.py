@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from enum import Enum
 
 
-class Verdict(Enum):
+class VoteResult(Enum):
     """The result of an election so far."""
 
     WON = "won"
@@ -18,25 +18,25 @@ class Verdict(Enum):
     PENDING = "pending"
 
 
-def size(voters: Collection[object]) -> int:
+def quorum_size(voters: Collection[object]) -> int:
     """Return the size of a majority. Any two majorities share at least one voter."""
     return len(voters) // 2 + 1
 
 
-def tally(votes: Mapping[int, bool], voters: Collection[int]) -> Verdict:
+def tally_votes(votes: Mapping[int, bool], voters: Collection[int]) -> VoteResult:
     """Tally an election. A voter that is missing from `votes` may still vote either way."""
     yes = sum(votes.get(voter, False) for voter in voters)
     no = sum(not votes.get(voter, True) for voter in voters)
-    if yes >= size(voters):
-        return Verdict.WON
-    if len(voters) - no < size(voters):
-        return Verdict.LOST
-    return Verdict.PENDING
+    if yes >= quorum_size(voters):
+        return VoteResult.WON
+    if len(voters) - no < quorum_size(voters):
+        return VoteResult.LOST
+    return VoteResult.PENDING
 
 
-def reached(numbers: Mapping[int, int], voters: Collection[int]) -> int:
+def quorum_index(numbers: Mapping[int, int], voters: Collection[int]) -> int:
     """Return the highest value that a majority has reached. A missing voter counts as 0."""
     if not voters:
         return 0
     ascending = sorted(numbers.get(voter, 0) for voter in voters)
-    return ascending[len(voters) - size(voters)]
+    return ascending[len(voters) - quorum_size(voters)]

@@ -12,15 +12,15 @@ import google_crc32c
 from lb.raft.messages import SnapChunk, SnapMeta, Snapshot
 
 
-class Incoming:
+class SnapshotReceiver:
     """A partially received snapshot."""
 
-    __slots__ = ("_data", "meta", "total", "whole_crc")
+    __slots__ = ("_data", "meta", "snapshot_crc", "total")
 
     def __init__(self, first: SnapChunk) -> None:
         self.meta: SnapMeta = first.meta
         self.total = first.total
-        self.whole_crc = first.whole_crc
+        self.snapshot_crc = first.snapshot_crc
         self._data = bytearray()
 
     @property
@@ -29,23 +29,23 @@ class Incoming:
         return len(self._data)
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all bytes have been received."""
         return len(self._data) == self.total
 
-    def belongs(self, chunk: SnapChunk) -> bool:
+    def is_same_snapshot(self, chunk: SnapChunk) -> bool:
         """Whether the chunk is part of this snapshot."""
-        return (chunk.meta, chunk.total, chunk.whole_crc) == (
+        return (chunk.meta, chunk.total, chunk.snapshot_crc) == (
             self.meta,
             self.total,
-            self.whole_crc,
+            self.snapshot_crc,
         )
 
     def is_newer_than(self, chunk: SnapChunk) -> bool:
         """Whether this snapshot is newer than the one that the chunk belongs to."""
         return (self.meta.index, self.meta.term) > (chunk.meta.index, chunk.meta.term)
 
-    def add(self, chunk: SnapChunk) -> None:
+    def add_chunk(self, chunk: SnapChunk) -> None:
         """Append the chunk if it starts at the current offset, and otherwise ignore it."""
         if chunk.offset == len(self._data):
             self._data += chunk.data
@@ -53,12 +53,12 @@ class Incoming:
     def assemble(self) -> Snapshot | None:
         """Return the snapshot, or None if its checksum does not match."""
         data = bytes(self._data)
-        if google_crc32c.value(data) != self.whole_crc:
+        if google_crc32c.value(data) != self.snapshot_crc:
             return None
         return Snapshot(self.meta, data)
 
 
-def is_sound(chunk: SnapChunk, bytes_max: int) -> bool:
+def is_valid_chunk(chunk: SnapChunk, bytes_max: int) -> bool:
     """Whether the chunk's range and checksum are valid and its snapshot fits in `bytes_max`."""
     return (
         0 <= chunk.offset <= chunk.offset + len(chunk.data) <= chunk.total <= bytes_max

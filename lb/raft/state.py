@@ -13,9 +13,9 @@ from enum import Enum
 from typing import Any
 
 from lb.raft.log import Log, LogView
-from lb.raft.membership import Members
+from lb.raft.membership import Membership
 from lb.raft.messages import (
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     Entry,
     HardState,
@@ -26,39 +26,39 @@ from lb.raft.messages import (
 from lb.raft.outbox import Outbox
 
 
-class PassedOver(Enum):
+class DropReason(Enum):
     """The reason why a message or a driver call was ignored."""
 
-    NOT_FOR_US = "addressed to another member"
-    FROM_OURSELVES = "the sender claims to be this member"
+    WRONG_RECIPIENT = "addressed to another member"
+    FROM_SELF = "the sender claims to be this member"
     NOT_A_MEMBER = "the sender is not a cluster member"
     STALE_TERM = "of an earlier term"
-    STALE_ANSWER = "a stale or duplicate response"
+    STALE_RESPONSE = "a stale or duplicate response"
     WRONG_ROLE = "for a role that this member does not have"
     SECOND_LEADER = "from a second leader of our term"
     IN_LEASE = "a vote request while the leader is active"
     MALFORMED = "the message is malformed"
     BEYOND_LOG = "refers to entries beyond the end of this log"
-    FORGOTTEN = "refers to entries that this member acknowledged but has lost"
-    CONTRADICTS = "from a leader that has other entries where this member's are committed"
+    ENTRIES_LOST = "refers to entries that this member acknowledged but has lost"
+    COMMIT_CONFLICT = "from a leader that has other entries where this member's are committed"
     RESTORING = "a snapshot is being written to the disk"
     OLDER_SNAPSHOT = "of a snapshot that a newer one has overtaken"
     UNKNOWN_CALL = "a response to an unknown call"
     NOT_PROMOTABLE = "asks a member to campaign that has no vote"
     NO_SUCH_TARGET = "leadership can't be handed to that member"
-    TOO_MUCH_WAITING = "too many responses are waiting for a disk write"
+    OUTBOX_FULL = "too many responses are waiting for a disk write"
 
 
-class Ledger:
+class RaftState:
     """The state of a member that survives role changes."""
 
     __slots__ = (
         "commit",
+        "drop_counts",
         "id",
         "log",
         "members",
         "outbox",
-        "passed_over",
         "term",
         "ticks",
         "vote",
@@ -73,17 +73,17 @@ class Ledger:
         self.vote = hard.vote
         self.commit = max(hard.commit, meta.index)
         self.log = Log(view)
-        self.members = Members(meta.index, meta.conf if meta.index else conf)
+        self.members = Membership(meta.index, meta.conf if meta.index else conf)
         self.outbox = Outbox(hard, writes_max)
         self.ticks = 0
-        self.passed_over: Counter[PassedOver] = Counter()
+        self.drop_counts: Counter[DropReason] = Counter()
         assert meta.index <= self.commit <= self.log.last, (
             "internal error: committed Raft entries are not on disk"
         )
         self.members.append(view.entries(meta.index + 1, view.last + 1, 1 << 62))
 
     @property
-    def hard(self) -> HardState:
+    def hard_state(self) -> HardState:
         """The state that must be persisted: term, vote and commit index."""
         return HardState(self.term, self.vote, self.commit)
 
@@ -93,23 +93,23 @@ class Ledger:
         """Queue a message. It carries the current term unless `fields` includes `term`."""
         fields.setdefault("term", self.term)
         if not self.outbox.send(Message(kind, self.id, to, **fields)):
-            self.pass_over(PassedOver.TOO_MUCH_WAITING)
+            self.count_drop(DropReason.OUTBOX_FULL)
 
-    def pass_over(self, why: PassedOver) -> None:
+    def count_drop(self, reason: DropReason) -> None:
         """Count an ignored message or call."""
-        self.passed_over[why] += 1
+        self.drop_counts[reason] += 1
 
     # --- State changes ------------------------------------------------------------------------
 
-    def adopt(self, term: int) -> None:
+    def advance_term(self, term: int) -> None:
         """Move to a higher term and clear the vote."""
         assert term > self.term
         self.term = term
-        self.vote = NOBODY
+        self.vote = NO_MEMBER
 
-    def give_vote(self, to: int) -> None:
+    def vote_for(self, to: int) -> None:
         """Record our vote. A member votes for at most one candidate per term."""
-        assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"
+        assert self.vote in (NO_MEMBER, to), "internal error: voted twice in one Raft term"
         self.vote = to
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -117,12 +117,12 @@ class Ledger:
         self.log.append(entries)
         self.members.append(entries)
 
-    def overwrite_from(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """Truncate the log from `index` onwards, because it conflicts with a later leader's log."""
         assert index > self.commit, "internal error: overwriting a committed Raft entry"
-        self.log.cut(index)
-        self.members.cut(index)
-        self.outbox.cut(index)
+        self.log.truncate_from(index)
+        self.members.truncate_from(index)
+        self.outbox.truncate_from(index)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the log and the membership with a snapshot."""
@@ -130,8 +130,8 @@ class Ledger:
             "internal error: restoring an outdated Raft snapshot"
         )
         self.log.restore(snapshot)
-        self.members.restart(snapshot.meta.index, snapshot.meta.conf)
-        self.outbox.restart()
+        self.members.reset(snapshot.meta.index, snapshot.meta.conf)
+        self.outbox.on_snapshot_restore()
         self.commit = snapshot.meta.index
 
     def commit_to(self, index: int) -> None:
@@ -140,15 +140,15 @@ class Ledger:
             assert index <= self.log.last, "internal error: committing a missing Raft entry"
             self.commit = index
 
-    def acknowledge(self, seq: int) -> None:
+    def on_persisted(self, seq: int) -> None:
         """Record that all writes up to `seq` are durable."""
-        sure = self.outbox.acknowledge(seq)
-        if sure.restored:
-            self.log.restored()
-        if sure.last is not None:
-            self.log.made_sure(*sure.last)
+        durable = self.outbox.on_persisted(seq)
+        if durable.restored:
+            self.log.finish_restore()
+        if durable.last is not None:
+            self.log.stable_to(*durable.last)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert the invariants."""
         log = self.log
         assert log.first - 1 <= self.commit <= log.last, (
@@ -156,10 +156,10 @@ class Ledger:
         )
         assert log.stable <= log.last
         assert log.last_term <= self.term, "internal error: a Raft entry has a future term"
-        assert self.outbox.sure.term <= self.term, (
+        assert self.outbox.durable.term <= self.term, (
             "internal error: the Raft term on disk is ahead of memory"
         )
-        assert self.members.changed_at <= log.last, (
+        assert self.members.last_change_index <= log.last, (
             "internal error: the member list differs from the Raft log"
         )
         assert log.snapshot_index <= self.commit

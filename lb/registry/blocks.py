@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from typing import ClassVar
 
-from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
+from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
 from lb.registry.state import Registry
-from lb.registry.values import Block, Changed
+from lb.registry.values import Block, ChangeStamp
 from lb.support.fast_dataclass import dataclass, replace
 
 BLOCKS_MAX = 10_000
-BLOCK_SECONDS_MAX = 30 * 86_400.0
+BLOCK_MAX_S = 30 * 86_400.0
 # The proposer must normalise the address. Library parsing can change between versions, so the state
 # machine only checks this pattern.
 _NETWORK = re.compile(r"[0-9a-f.:]{2,39}(/[0-9]{1,3})?")
@@ -22,7 +22,7 @@ class BlockClient(Command):
     """Block an IP address or network for `lasts` seconds. A duration of 0 removes the block."""
 
     kind: ClassVar[str] = "block-client"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     client: str
@@ -31,39 +31,39 @@ class BlockClient(Command):
 
 def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Reply]:
     """Apply a `BlockClient` command and discard expired blocks."""
-    client, lasts = command.client, command.lasts
-    standing = {name: each for name, each in registry.blocks.items() if each.until > command.at}
-    if refusal := check_block(client, lasts) or _check(standing, client, lasts):
+    client, duration = command.client, command.lasts
+    active = {name: each for name, each in registry.blocks.items() if each.until > command.at}
+    if refusal := check_block(client, duration) or _check_against_active(active, client, duration):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     revision = registry.revision + 1
-    standing.pop(client, None)
-    if lasts:
-        stamp = Changed(command.by, revision, command.at)
-        standing[client] = Block(command.at + lasts, stamp)
-    after = replace(registry, revision=revision, blocks=standing)
+    active.pop(client, None)
+    if duration:
+        stamp = ChangeStamp(command.by, revision, command.at)
+        active[client] = Block(command.at + duration, stamp)
+    after = replace(registry, revision=revision, blocks=active)
     return after, Reply(Outcome.CHANGED, revision, etag=revision)
 
 
-def check_block(client: str, lasts: float) -> Refusal | None:
+def check_block(client: str, duration: float) -> Refusal | None:
     """Validate a block's client and duration in seconds. Return a refusal, or None if valid."""
     if _NETWORK.fullmatch(client) is None:
-        return Refusal(Code.INVALID, "a client must be an IP address or a CIDR network")
-    if not 0 <= lasts <= BLOCK_SECONDS_MAX:
-        days = f"{BLOCK_SECONDS_MAX / 86_400:.0f} days"
+        return Refusal(RefusalCode.INVALID, "a client must be an IP address or a CIDR network")
+    if not 0 <= duration <= BLOCK_MAX_S:
+        days = f"{BLOCK_MAX_S / 86_400:.0f} days"
         hint = "to block a client permanently, use the ip_filter plugin in the config file"
-        return Refusal(Code.INVALID, f"a block must not last longer than {days}", hint)
+        return Refusal(RefusalCode.INVALID, f"a block must not last longer than {days}", hint)
     return None
 
 
-def _check(standing: dict[str, Block], client: str, lasts: float) -> Refusal | None:
-    if not lasts and client not in standing:
+def _check_against_active(active: dict[str, Block], client: str, duration: float) -> Refusal | None:
+    if not duration and client not in active:
         return Refusal(
-            Code.NOT_FOUND,
+            RefusalCode.NOT_FOUND,
             f"no block exists for exactly {client}",
             "run `lb client list` to see the blocked addresses and networks",
         )
-    if len(standing) >= BLOCKS_MAX and client not in standing:
+    if len(active) >= BLOCKS_MAX and client not in active:
         return Refusal(
-            Code.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached"
+            RefusalCode.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached"
         )
     return None

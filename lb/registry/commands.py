@@ -2,7 +2,7 @@
 The commands that the registry accepts, and its replies.
 
 Commands are stored in the log and replayed after a restart, so each one contains everything that
-its outcome depends on, including the time. `command_to_plain` and `command_from_plain` convert them
+its outcome depends on, including the time. `command_to_dict` and `command_from_dict` convert them
 to and from JSON values.
 """
 
@@ -13,27 +13,27 @@ from dataclasses import field, fields
 from enum import StrEnum
 from typing import Any, ClassVar, Literal
 
-from lb.model import ElectionRule, State
-from lb.registry.serialize import Plain, from_plain, to_plain
+from lb.model import ElectionAlgorithm, State
+from lb.registry.serialize import JsonDict, from_dict, to_dict
 from lb.registry.values import (
-    LEVEL,
+    FEATURE_LEVEL,
+    Actor,
     BackendEntry,
-    By,
+    FileBackendList,
     Lock,
-    SaidList,
     digest,
 )
 from lb.support.fast_dataclass import dataclass
 
 IfMatch = tuple[int, ...] | Literal["*"] | None
-Due = tuple[str, str, int]  # (upstream, backend key, lease generation)
+DueLease = tuple[str, str, int]  # (upstream, backend key, lease generation)
 
-LEASES = By(source="lease")  # The author recorded for lease expiries.
-ROLLOUTS = By(source="rollout")  # The author recorded for rollout timeouts.
+LEASE_ACTOR = Actor(source="lease")  # The author recorded for lease expiries.
+ROLLOUT_ACTOR = Actor(source="rollout")  # The author recorded for rollout timeouts.
 
 
 @dataclass(frozen=True, slots=True)
-class Fields:
+class BackendFields:
     """
     The backend fields that a write sets. None means not specified.
 
@@ -52,7 +52,7 @@ COMMANDS: dict[str, type[Command]] = {}  # All command classes, by `kind`.
 SINCE = "since"
 
 
-def since(level: int, default: Any) -> Any:
+def since_level(level: int, default: Any) -> Any:
     """Declare a field that needs feature level `level` when it has a non-default value."""
     return field(default=default, metadata={SINCE: level})
 
@@ -65,7 +65,7 @@ class Command:
     Attributes:
         needs_level: The feature level that the registry must have before the command is proposed,
             because a member stops at a command that it does not know. For fields that were added
-            later, see `since`.
+            later, see `since_level`.
         upstream: The target upstream, or empty if the command is not about a single upstream.
         at: The proposer's wall-clock time, in seconds.
         force: Bypass the `active_min` and `would-empty` guards.
@@ -76,10 +76,10 @@ class Command:
 
     kind: ClassVar[str]
     needs_level: ClassVar[int] = 1
-    about_upstream: ClassVar[bool] = True
+    targets_upstream: ClassVar[bool] = True
 
     upstream: str
-    by: By
+    by: Actor
     at: float
     force: bool = False
     active_min: float = 0.0
@@ -90,7 +90,7 @@ class Command:
         COMMANDS[cls.kind] = cls
 
     @property
-    def answer_key(self) -> str:
+    def result_key(self) -> str:
         """Where its result is recorded. Each token has its own keys, so none can read another's."""
         return f"{self.by.token}/{self.idempotency_key}"
 
@@ -106,7 +106,7 @@ class PutBackend(Command):
     kind: ClassVar[str] = "put-backend"
 
     key: str
-    fields: Fields = Fields()
+    fields: BackendFields = BackendFields()
     if_none_match: bool = False
     networks: tuple[str, ...] | None = None
 
@@ -118,7 +118,7 @@ class PatchBackend(Command):
     kind: ClassVar[str] = "patch-backend"
 
     key: str
-    fields: Fields
+    fields: BackendFields
     lasts: float | None = None
 
 
@@ -137,7 +137,7 @@ class PatchUpstream(Command):
 
     kind: ClassVar[str] = "patch-upstream"
 
-    edits: tuple[tuple[str, Fields | None], ...]
+    edits: tuple[tuple[str, BackendFields | None], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,8 +152,8 @@ class ApplyFile(Command):
 
     kind: ClassVar[str] = "apply-file"
 
-    remembered: SaidList | None
-    said: SaidList | None
+    remembered: FileBackendList | None
+    said: FileBackendList | None
     version: int = 0
 
 
@@ -163,7 +163,7 @@ class SyncFile(Command):
 
     kind: ClassVar[str] = "sync-file"
 
-    said: SaidList
+    said: FileBackendList
     version: int = 0
 
 
@@ -201,17 +201,17 @@ class ExpireLeases(Command):
     """
 
     kind: ClassVar[str] = "expire-leases"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    by: By = LEASES
+    by: Actor = LEASE_ACTOR
     term: int
-    due: tuple[Due, ...]
+    due: tuple[DueLease, ...]
     witnessed: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndIntents(Command):
+class EndOverrides(Command):
     """
     Revert temporary overrides that have expired.
 
@@ -219,26 +219,29 @@ class EndIntents(Command):
     """
 
     kind: ClassVar[str] = "end-intents"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     due: tuple[tuple[str, str, float], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RaiseLevel(Command):
+class RaiseFeatureLevel(Command):
     """Raise the feature level to `level`, once every member has reported that it supports it."""
 
     kind: ClassVar[str] = "raise-level"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     level: int
 
     def __post_init__(self) -> None:
-        if self.level > LEVEL:
+        if self.level > FEATURE_LEVEL:
             raise ValueError(
-                f"feature level {self.level} is not supported; this version supports up to {LEVEL}"
+
+                    f"feature level {self.level} is not supported; this version "
+                    f"supports up to {FEATURE_LEVEL}"
+
             )
 
 
@@ -247,10 +250,10 @@ class SetElection(Command):
     """Switch the election algorithm, once the config files of all members specify it."""
 
     kind: ClassVar[str] = "set-election"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    rule: ElectionRule
+    rule: ElectionAlgorithm
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -258,7 +261,7 @@ class MoveMember(Command):
     """Change a member's peer address to the one in that member's config."""
 
     kind: ClassVar[str] = "move-member"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     member: int
@@ -274,10 +277,10 @@ class Restore(Command):
     """
 
     kind: ClassVar[str] = "restore"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    content: Plain
+    content: JsonDict
 
 
 class Outcome(StrEnum):
@@ -290,7 +293,7 @@ class Outcome(StrEnum):
     REFUSED = "refused"
 
 
-class Code(StrEnum):
+class RefusalCode(StrEnum):
     """The reason for a refusal, which clients see as the `code` of the problem response."""
 
     WOULD_EMPTY = "would-empty"
@@ -300,8 +303,8 @@ class Code(StrEnum):
     INVALID = "invalid"
     UPSTREAM_IN_USE = "upstream-in-use"
     TOO_MANY = "too-many"
-    ROLLOUT_UNDER_WAY = "rollout-under-way"
-    ROLLOUT_OVER = "rollout-over"
+    ROLLOUT_IN_PROGRESS = "rollout-under-way"
+    ROLLOUT_FINISHED = "rollout-over"
     LOCK_HELD = "lock-held"
     LOCK_LOST = "lock-lost"
     MOVED = "moved"
@@ -311,7 +314,7 @@ class Code(StrEnum):
 class Refusal:
     """A command's error: a code, a one-line description and an optional hint on how to fix it."""
 
-    code: Code
+    code: RefusalCode
     detail: str
     hint: str = ""
 
@@ -360,18 +363,18 @@ class Reply:
     locks: Mapping[str, Lock | None] = field(default_factory=dict)
 
 
-def command_to_plain(command: Command) -> Plain:
+def command_to_dict(command: Command) -> JsonDict:
     """Convert a command to a JSON-compatible dict that is tagged with its kind."""
-    return {"kind": command.kind, **to_plain(command)}
+    return {"kind": command.kind, **to_dict(command)}
 
 
-def command_from_plain(plain: Plain) -> Command:
+def command_from_dict(data: JsonDict) -> Command:
     """Build a command from its JSON form. Raise KeyError if its kind is unknown."""
-    values = dict(plain)
-    return from_plain(COMMANDS[values.pop("kind")], values)
+    values = dict(data)
+    return from_dict(COMMANDS[values.pop("kind")], values)
 
 
-def level_of(command: Command) -> int:
+def required_level(command: Command) -> int:
     """Return the feature level that a member needs to read a command."""
     used = [command.needs_level]
     used += [
@@ -384,16 +387,16 @@ def level_of(command: Command) -> int:
     return max(used)
 
 
-def digest_of_command(command: Command) -> str:
+def command_digest(command: Command) -> str:
     """
     Return a digest of the client's request, to detect reuse of an idempotency key.
 
     The digest omits values that may legitimately differ in a retry: the time, the receiving member,
     that member's `active_min`, `named_by` and `voters`.
     """
-    plain = command_to_plain(command)
-    plain["by"] = {**plain.get("by", {}), "member": ""}
-    return digest({name: value for name, value in plain.items() if name not in _MAY_DIFFER})
+    data = command_to_dict(command)
+    data["by"] = {**data.get("by", {}), "member": ""}
+    return digest({name: value for name, value in data.items() if name not in _MAY_DIFFER})
 
 
 _MAY_DIFFER = frozenset({"at", "active_min", "idempotency_key", "named_by", "voters"})

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lb.registry.commands import Command, PatchUpstream, RemoveBackend, digest_of_command
+from lb.registry.commands import Command, PatchUpstream, RemoveBackend, command_digest
 from lb.registry.state import Registry
 
 
-def removed_by(command: Command) -> tuple[str, ...]:
+def removed_keys(command: Command) -> tuple[str, ...]:
     """Return the keys of the backends that a command removes, if it does nothing else."""
     if isinstance(command, RemoveBackend):
         return (command.key,)
@@ -23,15 +23,15 @@ def removed_by(command: Command) -> tuple[str, ...]:
     return ()
 
 
-def as_deregistration(registry: Registry, command: Command) -> Command:
+def force_if_deregistration(registry: Registry, command: Command) -> Command:
     """Return the command with `force` set if it only removes leased backends, else unchanged."""
-    keys = removed_by(command)
+    keys = removed_keys(command)
     if not keys:
         return command
     forced = replace(command, force=True)
-    answer = registry.answers.get(command.answer_key)
-    if answer is not None:  # A retry must equal the first attempt, even after the removal.
-        return forced if answer.digest == digest_of_command(forced) else command
+    result = registry.answers.get(command.result_key)
+    if result is not None:  # A retry must equal the first attempt, even after the removal.
+        return forced if result.digest == command_digest(forced) else command
     upstream = registry.upstreams.get(command.upstream)
     entries = [upstream.backends.get(key) if upstream else None for key in keys]
     return forced if all(entry is not None and entry.ttl for entry in entries) else command

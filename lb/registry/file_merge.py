@@ -26,55 +26,69 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from lb.registry.values import PAST_VIEWS_MAX, BackendEntry, Changed, Said, Source, View, digest_of
+from lb.registry.values import (
+    PAST_VIEWS_MAX,
+    AppliedConfig,
+    BackendEntry,
+    ChangeStamp,
+    FileBackend,
+    Source,
+    backends_digest,
+)
 from lb.support.fast_dataclass import dataclass, replace
 
 FIELDS = ("address", "weight", "backup")  # Fields that a file can change on an existing backend.
 
-SaidByKey = Mapping[str, Said]
-SaidChange = tuple[str, Said | None, Said | None]  # (key, old file entry, new file entry)
+FileBackends = Mapping[str, FileBackend]
+FileChange = tuple[
+    str, FileBackend | None, FileBackend | None
+]  # (key, old file entry, new file entry)
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class MergeResult:
     """The result of a merge: the changes to apply and the new view."""
 
-    apply: tuple[SaidChange, ...]
-    view: View
+    changes: tuple[FileChange, ...]
+    view: AppliedConfig
     stale: tuple[str, ...] = ()
     differs: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Speech:
+class FileUpdate:
     """A file's current backend list for one upstream, its serial, and the stamp for changes."""
 
-    says: SaidByKey
+    backends: FileBackends
     version: int
-    stamp: Changed
+    stamp: ChangeStamp
 
 
-def judge(view: View | None, remembered: SaidByKey | None, speech: Speech) -> Judgement:
+def merge_file(
+    view: AppliedConfig | None, previous: FileBackends | None, update: FileUpdate
+) -> MergeResult:
     """Merge a file's change into the view, using the rules in the module docstring."""
-    says = speech.says
+    backends = update.backends
     if view is None:
-        return take_whole(view, speech)
-    if remembered is None:
-        if speech.version <= view.version:
-            differs = tuple(key for key, _, _ in differences(view.said, says))
-            return Judgement((), view, differs=differs)
-        remembered = view.said
-    if remembered == view.said:
-        return take_whole(view, speech)
-    if says == view.said:
-        return Judgement((), view)
+        return replace_applied(view, update)
+    if previous is None:
+        if update.version <= view.version:
+            differs = tuple(key for key, _, _ in diff_backends(view.said, backends))
+            return MergeResult((), view, differs=differs)
+        previous = view.said
+    if previous == view.said:
+        return replace_applied(view, update)
+    if backends == view.said:
+        return MergeResult((), view)
     # A partial merge may have added entries to the view that only this file ever contained.
-    if digest_of(says) in view.past and digest_of(remembered) not in view.merged:
-        return _catch_up(view, remembered, says)
-    return _judge_each(view, remembered, speech)
+    if backends_digest(backends) in view.past and backends_digest(previous) not in view.merged:
+        return _merge_lagging_file(view, previous, backends)
+    return _merge_per_backend(view, previous, update)
 
 
-def _catch_up(view: View, remembered: SaidByKey, says: SaidByKey) -> Judgement:
+def _merge_lagging_file(
+    view: AppliedConfig, previous: FileBackends, backends: FileBackends
+) -> MergeResult:
     """
     Apply nothing, because other instances have already applied this change.
 
@@ -84,35 +98,38 @@ def _catch_up(view: View, remembered: SaidByKey, says: SaidByKey) -> Judgement:
     reported to the operator as stale.
     """
     latest = {digest: at for at, digest in enumerate(view.past)}
-    if latest[digest_of(says)] > latest.get(digest_of(remembered), -1):
-        return Judgement((), view)
-    changes = differences(remembered, says)
-    return Judgement((), view, stale=tuple(k for k, _, now in changes if view.said.get(k) != now))
+    if latest[backends_digest(backends)] > latest.get(backends_digest(previous), -1):
+        return MergeResult((), view)
+    changes = diff_backends(previous, backends)
+    return MergeResult((), view, stale=tuple(k for k, _, new in changes if view.said.get(k) != new))
 
 
-def take_whole(view: View | None, speech: Speech) -> Judgement:
+def replace_applied(view: AppliedConfig | None, update: FileUpdate) -> MergeResult:
     """Make the file's list the view, and apply all differences."""
-    says = speech.says
+    backends = update.backends
     if view is None:
-        return Judgement(tuple(differences({}, says)), View(says, speech.stamp, speech.version))
-    if says == view.said:
-        return Judgement((), view)
-    moved = view.moved(says, speech.stamp, speech.version)
-    return Judgement(tuple(differences(view.said, says)), moved)
+        return MergeResult(
+            tuple(diff_backends({}, backends)),
+            AppliedConfig(backends, update.stamp, update.version),
+        )
+    if backends == view.said:
+        return MergeResult((), view)
+    moved = view.with_backends(backends, update.stamp, update.version)
+    return MergeResult(tuple(diff_backends(view.said, backends)), moved)
 
 
-def differences(before: SaidByKey, after: SaidByKey) -> Iterator[SaidChange]:
+def diff_backends(before: FileBackends, after: FileBackends) -> Iterator[FileChange]:
     """Yield the changes between two lists: removals first, then the rest in file order."""
-    for key, said in before.items():
+    for key, backend in before.items():
         if key not in after:
-            yield key, said, None
-    for key, said in after.items():
-        if before.get(key) != said:
-            yield key, before.get(key), said
+            yield key, backend, None
+    for key, backend in after.items():
+        if before.get(key) != backend:
+            yield key, before.get(key), backend
 
 
-def entry_after(
-    entry: BackendEntry | None, change: SaidChange, stamp: Changed
+def apply_file_change(
+    entry: BackendEntry | None, change: FileChange, stamp: ChangeStamp
 ) -> BackendEntry | None:
     """
     Return the backend after one file change, or None if it no longer exists.
@@ -120,43 +137,45 @@ def entry_after(
     Only the fields that changed in the file are written, so editing `backup` does not undo a weight
     set through the API. A file cannot remove a backend that was added through the API.
     """
-    _, before, now = change
-    if now is None:
+    _, before, new = change
+    if new is None:
         return None if entry is None or entry.source is Source.FILE else entry
     if entry is None:
         return BackendEntry(
-            address=now.address,
+            address=new.address,
             changed=stamp,
-            name=now.name,
-            weight=now.weight,
-            backup=now.backup,
+            name=new.name,
+            weight=new.weight,
+            backup=new.backup,
             source=Source.FILE,
         )
-    news = {
-        name: getattr(now, name)
+    updates = {
+        name: getattr(new, name)
         for name in FIELDS
-        if before is None or getattr(before, name) != getattr(now, name)
+        if before is None or getattr(before, name) != getattr(new, name)
     }
-    return replace(entry, **news)
+    return replace(entry, **updates)
 
 
-def _judge_each(view: View, remembered: SaidByKey, speech: Speech) -> Judgement:
-    applied: list[SaidChange] = []
+def _merge_per_backend(
+    view: AppliedConfig, previous: FileBackends, update: FileUpdate
+) -> MergeResult:
+    applied: list[FileChange] = []
     stale: list[str] = []
-    said = dict(view.said)
-    for key, before, now in differences(remembered, speech.says):
-        if said.get(key) == now:
+    result = dict(view.said)
+    for key, before, new in diff_backends(previous, update.backends):
+        if result.get(key) == new:
             continue
-        if said.get(key) != before:
+        if result.get(key) != before:
             stale.append(key)
             continue
-        applied.append((key, before, now))
-        if now is None:
-            del said[key]
+        applied.append((key, before, new))
+        if new is None:
+            del result[key]
         else:
-            said[key] = now
-    after = view.moved(said, speech.stamp, speech.version) if applied else view
-    if said != speech.says and (applied or digest_of(remembered) in view.merged):
-        merged = (*view.merged, digest_of(speech.says))[-PAST_VIEWS_MAX:]
+            result[key] = new
+    after = view.with_backends(result, update.stamp, update.version) if applied else view
+    if result != update.backends and (applied or backends_digest(previous) in view.merged):
+        merged = (*view.merged, backends_digest(update.backends))[-PAST_VIEWS_MAX:]
         after = replace(after, merged=merged)
-    return Judgement(tuple(applied), after, stale=tuple(stale))
+    return MergeResult(tuple(applied), after, stale=tuple(stale))

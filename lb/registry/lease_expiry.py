@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
-from lb.registry.values import BackendEntry, Expired, UpstreamEntry
+from lb.registry.values import BackendEntry, ExpiryRecord, UpstreamEntry
 from lb.support.fast_dataclass import dataclass
 
 GUARD_PERCENT = 30
@@ -25,20 +25,20 @@ PAST_EXPIRIES_MAX = 100  # Expiry records kept per upstream; older ones are merg
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ExpiryDecision:
     """The keys of the backends that expire or become suspect, and the updated expiry history."""
 
-    ended: tuple[str, ...]
+    removed: tuple[str, ...]
     suspect: tuple[str, ...]
-    expired: tuple[Expired, ...]
+    expired: tuple[ExpiryRecord, ...]
 
 
-def judge_due(
+def decide_expiry(
     upstream: UpstreamEntry,
     due: Iterable[tuple[str, int]],
     at: float,
     witnessed: Collection[str] = (),
-) -> Verdict:
+) -> ExpiryDecision:
     """
     Decide what happens to the overdue leases of one upstream.
 
@@ -48,28 +48,32 @@ def judge_due(
         at: The wall-clock time of the command, in seconds.
         witnessed: Keys of backends that stayed silent while others kept renewing.
     """
-    fallen = dict(_still_leased(upstream, due))
-    past = tuple(gone for gone in upstream.expired if abs(at - gone.at) < gone.ttl)
+    lapsed = dict(_still_leased(upstream, due))
+    past = tuple(record for record in upstream.expired if abs(at - record.at) < record.ttl)
     leased = [entry for entry in upstream.backends.values() if entry.ttl is not None]
-    ended_lately = sum(gone.count for gone in past)
-    lost = ended_lately + sum(entry.suspect or entry.key in fallen for entry in leased)
+    recent_count = sum(record.count for record in past)
+    lost = recent_count + sum(entry.suspect or entry.key in lapsed for entry in leased)
     # Include recently expired backends in the total, or each expiry would tighten the guard.
-    share = GUARD_PERCENT * (len(leased) + ended_lately) // 100
+    share = GUARD_PERCENT * (len(leased) + recent_count) // 100
     waiting: tuple[str, ...] = ()
     if lost > 1 and lost > share:
         # Retain all of them, except existing suspects that did not renew while the cluster was
         # reachable.
-        before = [key for key, entry in fallen.items() if entry.suspect and key in witnessed]
-        going = before[: max(0, max(1, share) - ended_lately)]
-        waiting = tuple(key for key in fallen if key not in going)
-        fallen = {key: fallen[key] for key in going}
-    kept = tuple(key for key, entry in fallen.items() if entry.takes_traffic)
-    if not kept or _others_active(upstream, fallen):
-        kept = ()
-    ended = tuple(key for key in fallen if key not in kept)
-    ttls = Counter(fallen[key].ttl for key in ended)
-    news = [Expired(at, ttl, count) for ttl, count in ttls.items() if ttl is not None]
-    return Verdict(ended, (*waiting, *kept), _bounded((*past, *news)) if news else upstream.expired)
+        before = [key for key, entry in lapsed.items() if entry.suspect and key in witnessed]
+        expiring = before[: max(0, max(1, share) - recent_count)]
+        waiting = tuple(key for key in lapsed if key not in expiring)
+        lapsed = {key: lapsed[key] for key in expiring}
+    retained = tuple(key for key, entry in lapsed.items() if entry.is_active)
+    if not retained or _has_other_active(upstream, lapsed):
+        retained = ()
+    removed = tuple(key for key in lapsed if key not in retained)
+    ttls = Counter(lapsed[key].ttl for key in removed)
+    new_records = [ExpiryRecord(at, ttl, count) for ttl, count in ttls.items() if ttl is not None]
+    return ExpiryDecision(
+        removed,
+        (*waiting, *retained),
+        _compact_history((*past, *new_records)) if new_records else upstream.expired,
+    )
 
 
 def _still_leased(
@@ -81,16 +85,14 @@ def _still_leased(
             yield key, entry
 
 
-def _others_active(upstream: UpstreamEntry, fallen: dict[str, BackendEntry]) -> bool:
-    return any(
-        entry.takes_traffic and key not in fallen for key, entry in upstream.backends.items()
-    )
+def _has_other_active(upstream: UpstreamEntry, lapsed: dict[str, BackendEntry]) -> bool:
+    return any(entry.is_active and key not in lapsed for key, entry in upstream.backends.items())
 
 
-def _bounded(expired: tuple[Expired, ...]) -> tuple[Expired, ...]:
+def _compact_history(expired: tuple[ExpiryRecord, ...]) -> tuple[ExpiryRecord, ...]:
     """Merge the oldest records to fit the limit. A merged record lasts as long as either would."""
     while len(expired) > PAST_EXPIRIES_MAX:
         one, other, *rest = expired
-        both = Expired(max(one.at, other.at), max(one.ttl, other.ttl), one.count + other.count)
+        both = ExpiryRecord(max(one.at, other.at), max(one.ttl, other.ttl), one.count + other.count)
         expired = (both, *rest)
     return expired

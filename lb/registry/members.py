@@ -10,31 +10,31 @@ from __future__ import annotations
 import json
 
 from lb.registry.codec import UnknownCommandError
-from lb.registry.serialize import from_plain, to_plain
+from lb.registry.serialize import from_dict, to_dict
 from lb.registry.state import Registry
-from lb.registry.values import REMOVED_MAX, By, Changed, Member
+from lb.registry.values import REMOVED_MAX, Actor, ChangeStamp, Member
 from lb.support.fast_dataclass import replace
 
 NOTE_LENGTH_MAX = 200  # Notes are truncated because a membership entry has a small size limit.
 
 
-def encode_member(name: str, address: str, by: By, at: float) -> bytes:
+def encode_member(name: str, address: str, by: Actor, at: float) -> bytes:
     """Encode the `context` of a membership change. Only "add" needs a name and an address."""
-    cut = replace(by, note=by.note[:NOTE_LENGTH_MAX])
-    plain = {"name": name, "address": address, "by": to_plain(cut), "at": at}
-    return json.dumps(plain, separators=(",", ":")).encode()
+    truncated = replace(by, note=by.note[:NOTE_LENGTH_MAX])
+    data = {"name": name, "address": address, "by": to_dict(truncated), "at": at}
+    return json.dumps(data, separators=(",", ":")).encode()
 
 
-def change_member(registry: Registry, what: str, member: int, context: bytes) -> Registry:
+def apply_member_change(registry: Registry, action: str, member: int, context: bytes) -> Registry:
     """
     Apply a membership change ("add", "promote" or "remove") in one revision.
 
     Raises:
         UnknownCommandError: This version does not understand the change or its context.
     """
-    name, address, stamp = _read(context, registry.revision + 1)
+    name, address, stamp = _decode_context(context, registry.revision + 1)
     members, removed = dict(registry.members), registry.removed
-    match what:
+    match action:
         case "add":
             members[member] = Member(member, name, address, False, stamp)
         case "promote":
@@ -44,26 +44,26 @@ def change_member(registry: Registry, what: str, member: int, context: bytes) ->
             members.pop(member, None)
             removed = (*removed, member)[-REMOVED_MAX:]
         case _:
-            raise UnknownCommandError(f'"{what}" is not a known membership change')
+            raise UnknownCommandError(f'"{action}" is not a known membership change')
     return replace(registry, revision=registry.revision + 1, members=members, removed=removed)
 
 
-def made_by(context: bytes) -> Changed:
+def member_change_stamp(context: bytes) -> ChangeStamp:
     """Return the author and time of a change. For a removal, this is the only record of them."""
-    return _read(context, 0)[2]
+    return _decode_context(context, 0)[2]
 
 
-def member_named(registry: Registry, name: str) -> Member | None:
+def find_member(registry: Registry, name: str) -> Member | None:
     """Return the most recently added member with this name, or None."""
     named = [member for member in registry.members.values() if member.name == name]
     return named[-1] if named else None
 
 
-def _read(context: bytes, revision: int) -> tuple[str, str, Changed]:
+def _decode_context(context: bytes, revision: int) -> tuple[str, str, ChangeStamp]:
     try:
-        plain = json.loads(context)
-        stamp = Changed(from_plain(By, plain["by"]), revision, plain["at"])
-        return plain["name"], plain["address"], stamp
+        data = json.loads(context)
+        stamp = ChangeStamp(from_dict(Actor, data["by"]), revision, data["at"])
+        return data["name"], data["address"], stamp
     except (KeyError, ValueError, TypeError, RecursionError) as error:
         raise UnknownCommandError(
             f"cannot read the member details in a cluster membership change ({error!r})"

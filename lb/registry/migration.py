@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
+from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
 from lb.registry.state import Registry
-from lb.registry.validate import is_text
+from lb.registry.validate import is_valid_text
 from lb.support.fast_dataclass import dataclass, replace
 
-PLACE_LENGTH_MAX = 1_000
+LOCATION_LENGTH_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MoveRegistry(Command):
+class MigrateRegistry(Command):
     """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
 
     kind: ClassVar[str] = "move-registry"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     to: str = ""
 
 
-def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
-    """Apply a `MoveRegistry` command."""
-    if not is_text(command.to, PLACE_LENGTH_MAX):
-        refusal = Refusal(Code.INVALID, "the migration destination is not valid")
+def apply_migration(registry: Registry, command: MigrateRegistry) -> tuple[Registry, Reply]:
+    """Apply a `MigrateRegistry` command."""
+    if not is_valid_text(command.to, LOCATION_LENGTH_MAX):
+        refusal = Refusal(RefusalCode.INVALID, "the migration destination is not valid")
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if command.to == registry.moved:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
@@ -34,10 +34,10 @@ def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
     return after, Reply(Outcome.CHANGED, after.revision)
 
 
-def refuse_moved(registry: Registry) -> Reply:
+def refuse_migrated(registry: Registry) -> Reply:
     """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
-        Code.MOVED,
+        RefusalCode.MOVED,
         f"the cluster state has moved to {registry.moved}",
         "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
         "migration with `lb store migrate --undo`",

@@ -6,9 +6,9 @@ import re
 from typing import ClassVar
 
 from lb.model import PURGES_MAX
-from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
+from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
 from lb.registry.state import Registry
-from lb.registry.validate import HOST_LENGTH_MAX, is_name
+from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name
 from lb.registry.values import Purge
 from lb.support.fast_dataclass import dataclass, replace
 
@@ -26,7 +26,7 @@ class PurgeCache(Command):
 
     kind: ClassVar[str] = "purge-cache"
     needs_level: ClassVar[int] = 2
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     tags: tuple[str, ...] = ()
@@ -45,16 +45,18 @@ def purge_cache(registry: Registry, command: PurgeCache) -> tuple[Registry, Repl
         for tag in dict.fromkeys(command.tags or ("",))
     ]
     scopes = {each.scope for each in new}
-    kept = [each for each in registry.purges if each.scope not in scopes]
-    after = replace(registry, revision=revision, purges=(*kept, *new)[-PURGES_MAX:])
+    retained = [each for each in registry.purges if each.scope not in scopes]
+    after = replace(registry, revision=revision, purges=(*retained, *new)[-PURGES_MAX:])
     return after, Reply(Outcome.CHANGED, revision, etag=revision)
 
 
-def in_words(command: PurgeCache) -> str:
+def format_purge(command: PurgeCache) -> str:
     """Describe the purge's filters in human-readable form."""
     tags = f"tag {' or '.join(command.tags)}" if command.tags else ""
-    said = {"host": command.host, "path": command.path, "route": command.route}
-    return ", ".join(filter(None, (tags, *(f"{key} {text}" for key, text in said.items() if text))))
+    filters = {"host": command.host, "path": command.path, "route": command.route}
+    return ", ".join(
+        filter(None, (tags, *(f"{key} {text}" for key, text in filters.items() if text)))
+    )
 
 
 def check_purge(command: PurgeCache) -> Refusal | None:
@@ -62,14 +64,20 @@ def check_purge(command: PurgeCache) -> Refusal | None:
     tags, host, path, route = command.tags, command.host, command.path, command.route
     if not (tags or host or path or route):
         hint = 'specify a tag, host, path or route; to purge everything, use the path "/"'
-        return Refusal(Code.INVALID, "the request does not specify what to purge", hint)
+        return Refusal(RefusalCode.INVALID, "the request does not specify what to purge", hint)
     if len(tags) > TAGS_MAX:
-        return Refusal(Code.TOO_MANY, f"one purge can specify at most {TAGS_MAX} tags")
+        return Refusal(RefusalCode.TOO_MANY, f"one purge can specify at most {TAGS_MAX} tags")
     if not all(_TAG.fullmatch(tag) and len(tag) <= TAG_LENGTH_MAX for tag in tags):
-        return Refusal(Code.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters")
+        return Refusal(
+            RefusalCode.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters"
+        )
     if path and not (_PATH.fullmatch(path) and len(path) <= PATH_LENGTH_MAX):
         detail = f"a path must begin with / and have at most {PATH_LENGTH_MAX} characters"
-        return Refusal(Code.INVALID, detail)
-    if not _HOST.fullmatch(host) or len(host) > HOST_LENGTH_MAX or (route and not is_name(route)):
-        return Refusal(Code.INVALID, "the host and route must be valid names")
+        return Refusal(RefusalCode.INVALID, detail)
+    if (
+        not _HOST.fullmatch(host)
+        or len(host) > HOST_LENGTH_MAX
+        or (route and not is_valid_name(route))
+    ):
+        return Refusal(RefusalCode.INVALID, "the host and route must be valid names")
     return None

@@ -15,38 +15,38 @@ from __future__ import annotations
 from typing import Any
 
 from lb.registry.blocks import BLOCKS_MAX, check_block
-from lb.registry.commands import Code, Restore
-from lb.registry.revision_bump import beyond
+from lb.registry.commands import RefusalCode, Restore
+from lb.registry.revision_bump import bumped_revision
 from lb.registry.splits import SPLITS_MAX, check_shares
-from lb.registry.state import Registry, registry_from_plain
-from lb.registry.upstream_edit import WRITTEN_FIELDS, Draft, JudgedError
-from lb.registry.validate import check_entry, check_said, is_name
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.upstream_edit import WRITTEN_FIELDS, RefusalError, UpstreamEdit
+from lb.registry.validate import check_entry, check_file_backends, is_valid_name
 from lb.registry.values import (
     PAST_VIEWS_MAX,
     UPSTREAMS_MAX,
+    AppliedConfig,
     BackendEntry,
     Block,
-    Changed,
+    ChangeStamp,
     Rollout,
+    RolloutStage,
     Split,
-    Stage,
     UpstreamEntry,
-    View,
 )
 from lb.support.fast_dataclass import replace
 
 # These fields are never restored, so they are omitted to keep the log entry small.
-UNNEEDED = ("answers", "locks", "purges", "removed")
+NOT_RESTORED = ("answers", "locks", "purges", "removed")
 
 
-def needed_of(backup: dict[str, Any]) -> dict[str, Any]:
+def restorable_parts(backup: dict[str, Any]) -> dict[str, Any]:
     """Return the parts of a backup that a `Restore` command needs."""
-    return {kind: value for kind, value in backup.items() if kind not in UNNEEDED}
+    return {kind: value for kind, value in backup.items() if kind not in NOT_RESTORED}
 
 
-def restore(
+def plan_restore(
     registry: Registry, command: Restore
-) -> tuple[Registry, list[Draft], list[str], Registry]:
+) -> tuple[Registry, list[UpstreamEdit], list[str], Registry]:
     """
     Validate a backup and stage its restoration.
 
@@ -56,47 +56,47 @@ def restore(
             `registry` itself if the backup is from its own history and changes nothing.
 
     Raises:
-        JudgedError: The backup is invalid or exceeds a limit.
+        RefusalError: The backup is invalid or exceeds a limit.
     """
-    content = _read(command.content, registry.level)
-    revision = beyond(content, command.at, registry.revision)
-    stamp = Changed(command.by, revision + 1, command.at)
+    content = _parse_backup(command.content, registry.level)
+    revision = bumped_revision(content, command.at, registry.revision)
+    stamp = ChangeStamp(command.by, revision + 1, command.at)
     base = replace(
         registry,
-        splits=_splits(registry, content, stamp),
-        blocks=_blocks(registry, content, stamp),
-        rollouts=registry.rollouts or _rollouts(content),
+        splits=_restore_splits(registry, content, stamp),
+        blocks=_restore_blocks(registry, content, stamp),
+        rollouts=registry.rollouts or _restore_rollouts(content),
         granted=max(registry.granted, content.granted),
     )
-    granted, drafts = base.granted, []
+    granted, edits = base.granted, []
     for name, upstream in content.upstreams.items():
-        draft = Draft(name, registry.upstreams.get(name), granted)
-        _make_equal(draft, upstream, stamp)
-        granted = draft.granted
-        drafts.append(draft)
-    gone = [name for name in registry.upstreams if name not in content.upstreams]
-    changes = gone or base != registry or any(each.changes() for each in drafts)
-    if is_ours(registry, content) and not changes:
-        return registry, drafts, gone, content
-    return replace(base, revision=revision), drafts, gone, content
+        edit = UpstreamEdit(name, registry.upstreams.get(name), granted)
+        _restore_upstream(edit, upstream, stamp)
+        granted = edit.granted
+        edits.append(edit)
+    removed = [name for name in registry.upstreams if name not in content.upstreams]
+    changes = removed or base != registry or any(each.changes() for each in edits)
+    if is_own_backup(registry, content) and not changes:
+        return registry, edits, removed, content
+    return replace(base, revision=revision), edits, removed, content
 
 
-def is_ours(registry: Registry, content: Registry) -> bool:
+def is_own_backup(registry: Registry, content: Registry) -> bool:
     """Whether the backup is an earlier state of this registry, with comparable revisions."""
     return content.id == registry.id and content.revision <= registry.revision
 
 
-def _splits(registry: Registry, content: Registry, stamp: Changed) -> dict[str, Split]:
-    now = registry.splits
+def _restore_splits(registry: Registry, content: Registry, stamp: ChangeStamp) -> dict[str, Split]:
+    current = registry.splits
     return {
-        route: now[route]
-        if route in now and now[route].shares == split.shares
+        route: current[route]
+        if route in current and current[route].shares == split.shares
         else replace(split, changed=stamp)
         for route, split in content.splits.items()
     }
 
 
-def _blocks(registry: Registry, content: Registry, stamp: Changed) -> dict[str, Block]:
+def _restore_blocks(registry: Registry, content: Registry, stamp: ChangeStamp) -> dict[str, Block]:
     blocks = dict(registry.blocks)
     for client, block in content.blocks.items():
         known = blocks.get(client)
@@ -105,62 +105,58 @@ def _blocks(registry: Registry, content: Registry, stamp: Changed) -> dict[str, 
     return blocks
 
 
-def _rollouts(content: Registry) -> tuple[Rollout, ...]:
+def _restore_rollouts(content: Registry) -> tuple[Rollout, ...]:
     """Return the backup's rollouts except those still voting, whose voters may be gone."""
-    return tuple(each for each in content.rollouts if each.stage is not Stage.VOTING)
+    return tuple(each for each in content.rollouts if each.stage is not RolloutStage.VOTING)
 
 
-def _make_equal(draft: Draft, content: UpstreamEntry, stamp: Changed) -> None:
-    for key in draft.before.backends:
+def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeStamp) -> None:
+    for key in edit.before.backends:
         if key not in content.backends:
-            draft.put(key, None)
+            edit.put(key, None)
     for key, entry in content.backends.items():
-        before = draft.get(key)
-        if before is not None and _same(before, entry):
+        before = edit.get(key)
+        if before is not None and _is_same_backend(before, entry):
             continue
-        lease = draft.grant() if entry.ttl is not None else 0
-        draft.put(key, replace(entry, changed=stamp, suspect=False, lease=lease))
+        lease = edit.grant_lease() if entry.ttl is not None else 0
+        edit.put(key, replace(entry, changed=stamp, suspect=False, lease=lease))
     view = content.view
-    if (
-        view is None
-        or draft.view is None
-        or replace(view, changed=draft.view.changed) != draft.view
-    ):
-        draft.view = view and replace(view, changed=stamp)
+    if view is None or edit.view is None or replace(view, changed=edit.view.changed) != edit.view:
+        edit.view = view and replace(view, changed=stamp)
 
 
-def _same(one: BackendEntry, other: BackendEntry) -> bool:
+def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
     return all(
         getattr(one, name) == getattr(other, name) for name in WRITTEN_FIELDS if name != "suspect"
     )
 
 
-def _read(plain: Any, level: int) -> Registry:
+def _parse_backup(data: Any, level: int) -> Registry:
     try:
-        if plain.get("level", 1) > level:
-            raise _bad(
-                f"it requires feature level {plain['level']}, but this cluster has level {level}"
+        if data.get("level", 1) > level:
+            raise _invalid_backup(
+                f"it requires feature level {data['level']}, but this cluster has level {level}"
             )
-        content = registry_from_plain(plain)
+        content = registry_from_dict(data)
         for name, upstream in content.upstreams.items():
-            if not is_name(name):
-                raise _bad("it contains an invalid upstream name")
+            if not is_valid_name(name):
+                raise _invalid_backup("it contains an invalid upstream name")
             for entry in upstream.backends.values():
                 if problem := check_entry(entry):
-                    raise _bad(f"{name}: {problem.detail}")
+                    raise _invalid_backup(f"{name}: {problem.detail}")
             if upstream.view is not None:
-                _check_view(name, upstream.view)
-        _check_others(content)
+                _check_applied_config(name, upstream.view)
+        _check_splits_and_blocks(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _bad(f"a field is missing or has the wrong type ({error!r})") from error
+        raise _invalid_backup(f"a field is missing or has the wrong type ({error!r})") from error
     if len(content.upstreams) > UPSTREAMS_MAX:
-        raise JudgedError(
-            Code.TOO_MANY, f"the cluster state can have at most {UPSTREAMS_MAX} upstreams"
+        raise RefusalError(
+            RefusalCode.TOO_MANY, f"the cluster state can have at most {UPSTREAMS_MAX} upstreams"
         )
     return content
 
 
-def _check_others(content: Registry) -> None:
+def _check_splits_and_blocks(content: Registry) -> None:
     """Validate the backup's traffic splits and client blocks."""
     splits = (check_shares(route, split.shares) for route, split in content.splits.items())
     blocks = (
@@ -168,29 +164,29 @@ def _check_others(content: Registry) -> None:
         for client, block in content.blocks.items()
     )
     if problem := next(filter(None, (*splits, *blocks)), None):
-        raise _bad(problem.detail)
+        raise _invalid_backup(problem.detail)
     if len(content.splits) > SPLITS_MAX or len(content.blocks) > BLOCKS_MAX:
-        raise JudgedError(
-            Code.TOO_MANY, "the backup exceeds the limit on traffic splits or client blocks"
+        raise RefusalError(
+            RefusalCode.TOO_MANY, "the backup exceeds the limit on traffic splits or client blocks"
         )
 
 
-def _check_view(name: str, view: View) -> None:
-    if problem := check_said(view.said.values()):
-        raise _bad(f"{name}: {problem.detail}")
+def _check_applied_config(name: str, view: AppliedConfig) -> None:
+    if problem := check_file_backends(view.said.values()):
+        raise _invalid_backup(f"{name}: {problem.detail}")
     digests = (*view.past, *view.merged)
-    sound = (
+    valid = (
         type(view.version) is int
         and all(type(digest) is str for digest in digests)
-        and all(type(said.backup) is bool for said in view.said.values())
+        and all(type(backend.backup) is bool for backend in view.said.values())
     )
-    if not sound or max(len(view.past), len(view.merged)) > PAST_VIEWS_MAX:
-        raise _bad(f"{name}: the last-applied config is invalid")
+    if not valid or max(len(view.past), len(view.merged)) > PAST_VIEWS_MAX:
+        raise _invalid_backup(f"{name}: the last-applied config is invalid")
 
 
-def _bad(detail: str) -> JudgedError:
-    return JudgedError(
-        Code.INVALID,
+def _invalid_backup(detail: str) -> RefusalError:
+    return RefusalError(
+        RefusalCode.INVALID,
         f"invalid registry backup: {detail}",
         "create a backup with `lb cluster backup`",
     )

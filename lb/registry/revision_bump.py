@@ -16,28 +16,28 @@ from lb.registry.state import Registry
 from lb.registry.values import UpstreamEntry
 from lb.support.fast_dataclass import dataclass, replace
 
-LEAP = 1_000_000
-PER_SECOND = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
+REVISION_BUMP = 1_000_000
+REVISIONS_PER_S = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Renumber(Command):
+class BumpRevision(Command):
     """Bump the revision well past `told`, the highest one known. This invalidates all ETags."""
 
     kind: ClassVar[str] = "renumber"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     told: int = 0
 
 
-def beyond(registry: Registry, at: float, told: int = 0) -> int:
+def bumped_revision(registry: Registry, at: float, highest_known: int = 0) -> int:
     """Return a revision above any issued between this state and wall-clock time `at`."""
-    since = max(0.0, at - max(_times(registry), default=at))
-    return max(registry.revision, told) + LEAP + int(since * PER_SECOND)
+    elapsed = max(0.0, at - max(_change_times(registry), default=at))
+    return max(registry.revision, highest_known) + REVISION_BUMP + int(elapsed * REVISIONS_PER_S)
 
 
-def _times(registry: Registry) -> Iterator[float]:
+def _change_times(registry: Registry) -> Iterator[float]:
     """Yield the modification times in the state, which is at least as recent as the latest."""
     for upstream in registry.upstreams.values():
         yield from (entry.changed.at for entry in upstream.backends.values())
@@ -49,13 +49,13 @@ def _times(registry: Registry) -> Iterator[float]:
         yield from (value.changed.at for value in each.values())
 
 
-def renumber(registry: Registry, command: Renumber) -> tuple[Registry, Reply]:
-    """Apply a `Renumber` command."""
-    revision = beyond(registry, command.at, command.told)
-    return stamped_anew(registry, revision), Reply(Outcome.CHANGED, revision)
+def apply_revision_bump(registry: Registry, command: BumpRevision) -> tuple[Registry, Reply]:
+    """Apply a `BumpRevision` command."""
+    revision = bumped_revision(registry, command.at, command.told)
+    return reset_etags(registry, revision), Reply(Outcome.CHANGED, revision)
 
 
-def stamped_anew(registry: Registry, revision: int) -> Registry:
+def reset_etags(registry: Registry, revision: int) -> Registry:
     """Set `revision` on the registry and everything with an ETag, invalidating older ETags."""
 
     def restamp(upstream: UpstreamEntry) -> UpstreamEntry:

@@ -16,29 +16,34 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import ClassVar
 
-from lb.registry import file_merge as file_view
-from lb.registry.commands import ROLLOUTS, BackendChange, Code, Command, Outcome, Reply
+from lb.registry import file_merge
+from lb.registry.commands import ROLLOUT_ACTOR, BackendChange, Command, Outcome, RefusalCode, Reply
 from lb.registry.state import Registry
-from lb.registry.upstream_edit import Draft, JudgedError, require_enough, require_room
-from lb.registry.validate import check_said, is_name, is_text
+from lb.registry.upstream_edit import (
+    RefusalError,
+    UpstreamEdit,
+    check_active_min,
+    check_size_limits,
+)
+from lb.registry.validate import check_file_backends, is_valid_name, is_valid_text
 from lb.registry.values import (
     DIGEST_LENGTH,
     ROLLOUTS_MAX,
+    Actor,
     BackendEntry,
-    By,
-    Changed,
-    Membership,
+    ChangeStamp,
+    DeclaredBackends,
+    RollbackData,
     Rollout,
-    Stage,
-    Undo,
+    RolloutStage,
     UpstreamEntry,
     Vote,
-    said_by_key,
+    backends_by_key,
 )
 from lb.renames import public_name
 from lb.support.fast_dataclass import dataclass, replace
 
-VOTE_SECONDS_MAX = 20.0  # Deadline for all votes.
+VOTE_TIMEOUT_S = 20.0  # Deadline for all votes.
 CONFIG_BYTES_MAX = 1024 * 1024  # The same as the limit for a config file.
 NAME_LENGTH_MAX = 255  # Applies to the file name.
 REASON_LENGTH_MAX = 4_000
@@ -48,11 +53,11 @@ VOTERS_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OfferRollout(Command):
+class ProposeRollout(Command):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
     kind: ClassVar[str] = "offer-rollout"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     name: str
@@ -71,13 +76,13 @@ class VoteOnRollout(Command):
     """
 
     kind: ClassVar[str] = "vote-on-rollout"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     rollout: int
     no: str = ""
     digest: str = ""
-    says: Membership | None = None
+    says: DeclaredBackends | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +90,7 @@ class EndRollout(Command):
     """An operator's action on a rollout. `how` is "confirm", "rollback" or "release"."""
 
     kind: ClassVar[str] = "end-rollout"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     rollout: int
@@ -101,52 +106,52 @@ class ExpireRollout(Command):
     """
 
     kind: ClassVar[str] = "expire-rollout"
-    about_upstream: ClassVar[bool] = False
+    targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    by: By = ROLLOUTS
+    by: Actor = ROLLOUT_ACTOR
     term: int
     rollout: int
-    stage: Stage
+    stage: RolloutStage
 
 
-RolloutCommand = OfferRollout | VoteOnRollout | EndRollout | ExpireRollout
+RolloutCommand = ProposeRollout | VoteOnRollout | EndRollout | ExpireRollout
 
 
 def apply_rollout(registry: Registry, command: RolloutCommand, term: int) -> tuple[Registry, Reply]:
-    """Apply a rollout command. Raise `JudgedError` if it is invalid or not currently allowed."""
-    stamp = Changed(command.by, registry.revision + 1, command.at)
+    """Apply a rollout command. Raise `RefusalError` if it is invalid or not currently allowed."""
+    stamp = ChangeStamp(command.by, registry.revision + 1, command.at)
     match command:
-        case OfferRollout():
-            return _noted(registry, _offer(registry, command, stamp), stamp)
+        case ProposeRollout():
+            return _save_revision(registry, _propose(registry, command, stamp), stamp)
         case VoteOnRollout():
-            return _vote(registry, command, stamp)
+            return _record_vote(registry, command, stamp)
         case EndRollout():
-            return _end(registry, command, stamp)
+            return _apply_operator_action(registry, command, stamp)
         case ExpireRollout():
-            return _expire(registry, command, term, stamp)
+            return _expire_rollout(registry, command, term, stamp)
 
 
-def _offer(registry: Registry, command: OfferRollout, stamp: Changed) -> Rollout:
-    _check_offer(command)
-    going = registry.voting
-    if going is not None:
-        raise JudgedError(
-            Code.ROLLOUT_UNDER_WAY,
-            f"{name_of(going)} is still being validated by the instances",
+def _propose(registry: Registry, command: ProposeRollout, stamp: ChangeStamp) -> Rollout:
+    _check_proposal(command)
+    voting = registry.voting_rollout
+    if voting is not None:
+        raise RefusalError(
+            RefusalCode.ROLLOUT_IN_PROGRESS,
+            f"{describe_rollout(voting)} is still being validated by the instances",
             "wait for that rollout to finish; run `lb rollout status` to see its progress",
         )
-    before = registry.in_force
-    if before is not None and before.stage is Stage.UNCONFIRMED:
-        raise JudgedError(
-            Code.ROLLOUT_UNDER_WAY,
-            f"{name_of(before)} is waiting for confirmation",
+    before = registry.active_rollout
+    if before is not None and before.stage is RolloutStage.UNCONFIRMED:
+        raise RefusalError(
+            RefusalCode.ROLLOUT_IN_PROGRESS,
+            f"{describe_rollout(before)} is waiting for confirmation",
             "run `lb rollout confirm` or `lb rollout rollback` first",
         )
     return Rollout(
         id=stamp.revision,
         offered=stamp,
-        stage=Stage.VOTING,
+        stage=RolloutStage.VOTING,
         name=command.name,
         config=command.config,
         votes=dict.fromkeys(command.voters),
@@ -155,133 +160,155 @@ def _offer(registry: Registry, command: OfferRollout, stamp: Changed) -> Rollout
     )
 
 
-def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[Registry, Reply]:
+def _record_vote(
+    registry: Registry, command: VoteOnRollout, stamp: ChangeStamp
+) -> tuple[Registry, Reply]:
     """Record a vote. The first no aborts the rollout, and the last yes commits it."""
     _check_vote(command)
-    rollout, voter = _known(registry, command.rollout), command.by.member
-    if rollout.stage is not Stage.VOTING or rollout.votes.get(voter) is not None:
-        return _unchanged(registry)  # The rollout is already decided, or this is a duplicate vote.
+    rollout, voter = _require_rollout(registry, command.rollout), command.by.member
+    if rollout.stage is not RolloutStage.VOTING or rollout.votes.get(voter) is not None:
+        return _unchanged_reply(
+            registry
+        )  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
-        raise JudgedError(
-            Code.INVALID,
-            f"{voter} is not a voter for {name_of(rollout)}: it was not asked to validate "
+        raise RefusalError(
+            RefusalCode.INVALID,
+            f"{voter} is not a voter for {describe_rollout(rollout)}: it was not asked to validate "
             "that config",
         )
     if command.says is None and not command.no and voter == rollout.offered.by.member:
-        raise JudgedError(
-            Code.INVALID,
+        raise RefusalError(
+            RefusalCode.INVALID,
             "the instance that proposes a rollout must report its backends (those that "
             "the new config defines)",
         )
     votes = {**rollout.votes, voter: Vote(command.no, command.digest)}
     rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
     if command.no:
-        return _noted(
-            registry, _over(rollout, Stage.ABORTED, stamp, f"{voter}: {command.no}"), stamp
+        return _save_revision(
+            registry,
+            _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.no}"),
+            stamp,
         )
-    if rollout.awaited:
-        return _noted(registry, rollout, stamp)
+    if rollout.pending_voters:
+        return _save_revision(registry, rollout, stamp)
     try:
         return _commit(registry, rollout, stamp)
-    except JudgedError as error:
-        why = error.refusal.detail
-        return _noted(registry, _over(rollout, Stage.ABORTED, stamp, why), stamp)
+    except RefusalError as error:
+        reason = error.refusal.detail
+        return _save_revision(
+            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+        )
 
 
-def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Registry, Reply]:
-    """Activate the rollout and apply its backends. Raise `JudgedError` if that is not possible."""
-    says = rollout.says
-    assert says is not None, "internal error: the rollout's proposer has not voted"
-    digest = says.digest()
+def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
+    """Activate the rollout and apply its backends. Raise `RefusalError` if that is not possible."""
+    declared = rollout.says
+    assert declared is not None, "internal error: the rollout's proposer has not voted"
+    digest = declared.digest()
     if others := [name for name, vote in rollout.votes.items() if vote and vote.digest != digest]:
-        raise JudgedError(
-            Code.INVALID,
+        raise RefusalError(
+            RefusalCode.INVALID,
             f"the config produces different backends on {', '.join(others)} than on "
             f"{rollout.offered.by.member}",
         )
-    drafts = []
-    for name, said in says.upstreams.items():
-        draft = Draft(name, registry.upstreams.get(name), registry.granted)
-        if said is not None:
-            speech = file_view.Speech(said_by_key(said), says.version, stamp)
-            draft.take(file_view.take_whole(draft.view, speech), stamp)
-        drafts.append(draft)
-    require_room(registry, drafts)
+    edits = []
+    for name, backends in declared.upstreams.items():
+        edit = UpstreamEdit(name, registry.upstreams.get(name), registry.granted)
+        if backends is not None:
+            update = file_merge.FileUpdate(backends_by_key(backends), declared.version, stamp)
+            edit.apply_merge(file_merge.replace_applied(edit.view, update), stamp)
+        edits.append(edit)
+    check_size_limits(registry, edits)
     if not rollout.force:
-        for draft in drafts:
-            require_enough(draft, says.active_min.get(draft.name, 0.0))
-    before = registry.in_force
+        for edit in edits:
+            check_active_min(edit, declared.active_min.get(edit.name, 0.0))
+    before = registry.active_rollout
     rollout = replace(
         rollout,
         over=before.id
         if before
         else 0,  # The rollout that was active at the offer may have been released since.
-        stage=Stage.UNCONFIRMED if rollout.confirm_within else Stage.IN_FORCE,
+        stage=RolloutStage.UNCONFIRMED if rollout.confirm_within else RolloutStage.ACTIVE,
         since=stamp,
         says=None,
-        undo={draft.name: undo for draft in drafts if (undo := _undo_of(draft))},
+        undo={edit.name: undo for edit in edits if (undo := _make_undo(edit))},
     )
     if before is not None:
-        registry = _put(
-            registry, _over(before, Stage.REPLACED, stamp, f"superseded by rollout {rollout.id}")
+        registry = _store_rollout(
+            registry,
+            _mark_finished(
+                before, RolloutStage.REPLACED, stamp, f"superseded by rollout {rollout.id}"
+            ),
         )
-    return _noted(registry, rollout, stamp, drafts)
+    return _save_revision(registry, rollout, stamp, edits)
 
 
-def _undo_of(draft: Draft) -> Undo | None:
+def _make_undo(edit: UpstreamEdit) -> RollbackData | None:
     """Return the data needed to roll back a draft, or None if its view is unchanged."""
-    view = draft.before.view
-    if view is draft.view:
+    view = edit.before.view
+    if view is edit.view:
         return None
-    backends = draft.before.backends
-    entries = (backends.get(change.key) for change in draft.changes())
+    backends = edit.before.backends
+    entries = (backends.get(change.key) for change in edit.changes())
     said = None if view is None else tuple(view.said.values())
-    return Undo(said, tuple(entry for entry in entries if entry is not None))
+    return RollbackData(said, tuple(entry for entry in entries if entry is not None))
 
 
-def _end(registry: Registry, command: EndRollout, stamp: Changed) -> tuple[Registry, Reply]:
-    rollout = _known(registry, command.rollout)
+def _apply_operator_action(
+    registry: Registry, command: EndRollout, stamp: ChangeStamp
+) -> tuple[Registry, Reply]:
+    rollout = _require_rollout(registry, command.rollout)
     match command.how, rollout.stage:
-        case "confirm", Stage.UNCONFIRMED:
-            return _noted(registry, replace(rollout, stage=Stage.IN_FORCE), stamp)
-        case "confirm", Stage.IN_FORCE:
-            return _unchanged(registry)
-        case "rollback", Stage.VOTING:
-            return _noted(
-                registry, _over(rollout, Stage.ABORTED, stamp, "cancelled by an operator"), stamp
+        case "confirm", RolloutStage.UNCONFIRMED:
+            return _save_revision(registry, replace(rollout, stage=RolloutStage.ACTIVE), stamp)
+        case "confirm", RolloutStage.ACTIVE:
+            return _unchanged_reply(registry)
+        case "rollback", RolloutStage.VOTING:
+            return _save_revision(
+                registry,
+                _mark_finished(rollout, RolloutStage.ABORTED, stamp, "cancelled by an operator"),
+                stamp,
             )
-        case "rollback", Stage.UNCONFIRMED | Stage.IN_FORCE:
+        case "rollback", RolloutStage.UNCONFIRMED | RolloutStage.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
-        case "release", Stage.IN_FORCE:
-            return _noted(registry, _over(rollout, Stage.RELEASED, stamp, ""), stamp)
+        case "release", RolloutStage.ACTIVE:
+            return _save_revision(
+                registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp
+            )
         case _:
             action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
             state = public_name(rollout.stage)
-            raise JudgedError(
-                Code.ROLLOUT_OVER,
-                f"cannot {action} {name_of(rollout)} because its state is {state}",
+            raise RefusalError(
+                RefusalCode.ROLLOUT_FINISHED,
+                f"cannot {action} {describe_rollout(rollout)} because its state is {state}",
                 "run `lb rollout status` to see which config is active",
             )
 
 
-def _expire(
-    registry: Registry, command: ExpireRollout, term: int, stamp: Changed
+def _expire_rollout(
+    registry: Registry, command: ExpireRollout, term: int, stamp: ChangeStamp
 ) -> tuple[Registry, Reply]:
     """Abort or revert a rollout that timed out, unless the term or stage has changed."""
     rollout = registry.rollout(command.rollout)
     if command.term != term or rollout is None or rollout.stage is not command.stage:
-        return _unchanged(registry)
-    if rollout.stage is Stage.UNCONFIRMED:
-        why = f"the rollout was not confirmed within {rollout.confirm_within:g} s"
-        return _revert(registry, rollout, stamp, why)
-    if rollout.stage is not Stage.VOTING:
-        return _unchanged(registry)
-    why = f"{', '.join(rollout.awaited)} did not validate the config within {VOTE_SECONDS_MAX:g} s"
-    return _noted(registry, _over(rollout, Stage.ABORTED, stamp, why), stamp)
+        return _unchanged_reply(registry)
+    if rollout.stage is RolloutStage.UNCONFIRMED:
+        reason = f"the rollout was not confirmed within {rollout.confirm_within:g} s"
+        return _revert(registry, rollout, stamp, reason)
+    if rollout.stage is not RolloutStage.VOTING:
+        return _unchanged_reply(registry)
+    reason = (
+        f"{', '.join(rollout.pending_voters)} did not validate the config "
+        f"within {VOTE_TIMEOUT_S:g} s"
+    )
+    return _save_revision(
+        registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+    )
 
 
 def _revert(
-    registry: Registry, rollout: Rollout, stamp: Changed, why: str
+    registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str
 ) -> tuple[Registry, Reply]:
     """
     Roll back to the previous config. It was valid before, so no vote or guard applies.
@@ -291,53 +318,62 @@ def _revert(
     """
     before = registry.rollout(rollout.over)
     if rollout.over and (before is None or not before.config):
-        raise JudgedError(
-            Code.ROLLOUT_OVER,
-            f"cannot roll back {name_of(rollout)} because the previous config is no longer stored",
+        raise RefusalError(
+            RefusalCode.ROLLOUT_FINISHED,
+            (
+                f"cannot roll back {describe_rollout(rollout)} because the "
+                "previous config is no longer stored"
+            ),
             "start a new rollout with the config that you want to restore",
         )
-    drafts = [
-        _undone(registry, name, undo, stamp)
+    edits = [
+        _undo_upstream(registry, name, undo, stamp)
         for name, undo in rollout.undo.items()
         if name in registry.upstreams
     ]
-    registry = _put(registry, _over(rollout, Stage.REVERTED, stamp, why))
+    registry = _store_rollout(
+        registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason)
+    )
     if before is not None:
-        back = replace(before, stage=Stage.IN_FORCE, since=stamp, ended=None, why="")
-        return _noted(registry, back, stamp, drafts)
-    return _noted(registry, None, stamp, drafts)
+        restored = replace(before, stage=RolloutStage.ACTIVE, since=stamp, ended=None, why="")
+        return _save_revision(registry, restored, stamp, edits)
+    return _save_revision(registry, None, stamp, edits)
 
 
-def _undone(registry: Registry, name: str, undo: Undo, stamp: Changed) -> Draft:
-    draft = Draft(name, registry.upstreams[name], registry.granted)
-    speech = file_view.Speech(said_by_key(undo.said or ()), 0, stamp)
-    judgement = file_view.take_whole(draft.view, speech)
-    draft.take(judgement, stamp)
+def _undo_upstream(
+    registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp
+) -> UpstreamEdit:
+    edit = UpstreamEdit(name, registry.upstreams[name], registry.granted)
+    update = file_merge.FileUpdate(backends_by_key(undo.said or ()), 0, stamp)
+    merge = file_merge.replace_applied(edit.view, update)
+    edit.apply_merge(merge, stamp)
     entries = {entry.key: entry for entry in undo.entries}
-    for key, _, _ in judgement.apply:
-        now, was = draft.get(key), entries.get(key)
-        if now is not None and was is not None:
-            draft.put(key, _as_it_was(was, draft.before.backends.get(key), stamp))
+    for key, _, _ in merge.changes:
+        current, old = edit.get(key), entries.get(key)
+        if current is not None and old is not None:
+            edit.put(key, _restore_backend(old, edit.before.backends.get(key), stamp))
     if undo.said is None:
-        draft.view = None  # The next file that lists this upstream's backends counts as the first.
-    return draft
+        edit.view = None  # The next file that lists this upstream's backends counts as the first.
+    return edit
 
 
-def _as_it_was(was: BackendEntry, now: BackendEntry | None, stamp: Changed) -> BackendEntry:
-    if now is None:  # The backend has been removed, and its lease with it.
-        return replace(was, changed=stamp, ttl=None, suspect=False, lease=0)
-    return replace(now, address=was.address, weight=was.weight, backup=was.backup)
+def _restore_backend(
+    old: BackendEntry, current: BackendEntry | None, stamp: ChangeStamp
+) -> BackendEntry:
+    if current is None:  # The backend has been removed, and its lease with it.
+        return replace(old, changed=stamp, ttl=None, suspect=False, lease=0)
+    return replace(current, address=old.address, weight=old.weight, backup=old.backup)
 
 
 # Stateless validation
 
 
-def _check_offer(command: OfferRollout) -> None:
+def _check_proposal(command: ProposeRollout) -> None:
     config, within, voters = command.config, command.confirm_within, command.voters
-    sound = is_text(config, CONFIG_BYTES_MAX) and len(config.encode()) <= CONFIG_BYTES_MAX
-    _require(bool(config) and sound, "a rollout must have a config of at most 1 MiB")
+    valid = is_valid_text(config, CONFIG_BYTES_MAX) and len(config.encode()) <= CONFIG_BYTES_MAX
+    _require(bool(config) and valid, "a rollout must have a config of at most 1 MiB")
     _require(
-        is_text(command.name, NAME_LENGTH_MAX),
+        is_valid_text(command.name, NAME_LENGTH_MAX),
         f"the file name must have at most {NAME_LENGTH_MAX} characters",
     )
     _require(
@@ -345,103 +381,112 @@ def _check_offer(command: OfferRollout) -> None:
         f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds",
     )
     _require(
-        command.by.member in voters and len(voters) <= VOTERS_MAX and all(map(is_name, voters)),
+        command.by.member in voters
+        and len(voters) <= VOTERS_MAX
+        and all(map(is_valid_name, voters)),
         "a rollout's voters (the instances that validate the new config) must include "
         "the instance that proposes it",
     )
 
 
 def _check_vote(command: VoteOnRollout) -> None:
-    fits = is_text(command.no, REASON_LENGTH_MAX) and is_text(command.digest, DIGEST_LENGTH)
+    fits = is_valid_text(command.no, REASON_LENGTH_MAX) and is_valid_text(
+        command.digest, DIGEST_LENGTH
+    )
     _require(fits, f"a reason must have at most {REASON_LENGTH_MAX} characters")
-    for name, said in command.says.upstreams.items() if command.says else ():
-        _require(is_name(name), "an upstream must have a valid name")
-        if problem := check_said(said or ()):
-            raise JudgedError(problem.code, problem.detail, problem.hint)
+    for name, backends in command.says.upstreams.items() if command.says else ():
+        _require(is_valid_name(name), "an upstream must have a valid name")
+        if problem := check_file_backends(backends or ()):
+            raise RefusalError(problem.code, problem.detail, problem.hint)
 
 
-def _require(kept: bool, rule: str) -> None:
-    if not kept:
-        raise JudgedError(Code.INVALID, rule)
+def _require(condition: bool, rule: str) -> None:
+    if not condition:
+        raise RefusalError(RefusalCode.INVALID, rule)
 
 
 # State updates
 
 
-def _noted(
-    registry: Registry, rollout: Rollout | None, stamp: Changed, drafts: Iterable[Draft] = ()
+def _save_revision(
+    registry: Registry,
+    rollout: Rollout | None,
+    stamp: ChangeStamp,
+    edits: Iterable[UpstreamEdit] = (),
 ) -> tuple[Registry, Reply]:
     """Store the updated rollout and its backend changes in one revision."""
     changes: list[BackendChange] = []
     upstreams: dict[str, UpstreamEntry] = {}
-    for draft in drafts:
-        seen = draft.changes()
-        upstreams[draft.name] = draft.finish(seen, stamp)
-        changes += [replace(change, upstream=draft.name) for change in seen]
+    for edit in edits:
+        seen = edit.changes()
+        upstreams[edit.name] = edit.build(seen, stamp)
+        changes += [replace(change, upstream=edit.name) for change in seen]
     if rollout is not None:
-        registry = _put(registry, rollout)
+        registry = _store_rollout(registry, rollout)
     after = replace(
         registry,
         revision=stamp.revision,
         upstreams={**registry.upstreams, **upstreams} if upstreams else registry.upstreams,
-        rollouts=_tidied(registry.rollouts),
+        rollouts=_prune_rollouts(registry.rollouts),
     )
     return after, Reply(Outcome.CHANGED, stamp.revision, changes=tuple(changes))
 
 
-def _put(registry: Registry, rollout: Rollout) -> Registry:
+def _store_rollout(registry: Registry, rollout: Rollout) -> Registry:
     others = [each for each in registry.rollouts if each.id != rollout.id]
     ordered = sorted([*others, rollout], key=lambda each: each.id)
     return replace(registry, rollouts=tuple(ordered))
 
 
-def _tidied(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
+def _prune_rollouts(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
     """Drop the oldest rollouts, and the configs that are no longer needed for rollback."""
-    needed = {each.id for each in rollouts if each.is_active or each.stage is Stage.VOTING}
+    needed = {each.id for each in rollouts if each.is_active or each.stage is RolloutStage.VOTING}
     needed |= {each.over for each in rollouts if each.is_active}
     surplus = len(rollouts) - ROLLOUTS_MAX
     old = {each.id for each in rollouts if each.id not in needed}
-    gone = set(sorted(old)[: max(surplus, 0)])
+    dropped = set(sorted(old)[: max(surplus, 0)])
     return tuple(
         each if each.id in needed else replace(each, config="", says=None, undo={})
         for each in rollouts
-        if each.id not in gone
+        if each.id not in dropped
     )
 
 
-def _over(rollout: Rollout, stage: Stage, stamp: Changed, why: str) -> Rollout:
-    return replace(rollout, stage=stage, ended=stamp, why=why)
+def _mark_finished(
+    rollout: Rollout, stage: RolloutStage, stamp: ChangeStamp, reason: str
+) -> Rollout:
+    return replace(rollout, stage=stage, ended=stamp, why=reason)
 
 
-def _known(registry: Registry, id_: int) -> Rollout:
+def _require_rollout(registry: Registry, id_: int) -> Rollout:
     if rollout := registry.rollout(id_):
         return rollout
-    raise JudgedError(
-        Code.NOT_FOUND,
+    raise RefusalError(
+        RefusalCode.NOT_FOUND,
         f"rollout {id_} does not exist",
         "run `lb rollout history` to list recent rollouts",
     )
 
 
-def _unchanged(registry: Registry) -> tuple[Registry, Reply]:
+def _unchanged_reply(registry: Registry) -> tuple[Registry, Reply]:
     return registry, Reply(Outcome.UNCHANGED, registry.revision)
 
 
-def unsettled(registry: Registry, goes_by: int, failed: int | None) -> int | None:
+def pending_rollout_id(registry: Registry, applied: int, failed: int | None) -> int | None:
     """
     Return the rollout that an instance must switch to, 0 for its own file, or None if current.
 
-    `goes_by` is the rollout that the instance uses now. `failed` is one that it failed to load,
+    `applied` is the rollout that the instance uses now. `failed` is one that it failed to load,
     which is not retried, although a later rollout is tried.
     """
-    wanted = registry.in_force.id if registry.in_force else 0
-    return None if wanted in (goes_by, failed) else wanted
+    wanted = registry.active_rollout.id if registry.active_rollout else 0
+    return None if wanted in (applied, failed) else wanted
 
 
-def about_rollout(command: Command, registry: Registry) -> Rollout | None:
+def affected_rollout(command: Command, registry: Registry) -> Rollout | None:
     """Return the rollout that a command affected, or None. `registry` is the state after it."""
     match command:
-        case OfferRollout():
+        case ProposeRollout():
             return registry.rollout(registry.revision)
         case VoteOnRollout() | EndRollout() | ExpireRollout():
             return registry.rollout(command.rollout)
@@ -449,8 +494,8 @@ def about_rollout(command: Command, registry: Registry) -> Rollout | None:
             return None
 
 
-def name_of(rollout: Rollout) -> str:
+def describe_rollout(rollout: Rollout) -> str:
     """Describe a rollout for messages, with its ID, file name and author."""
     by = rollout.offered.by
-    whose = f"{by.token} on {by.member}" if by.token else by.member
-    return f"rollout {rollout.id} ({rollout.name}, by {whose})"
+    author = f"{by.token} on {by.member}" if by.token else by.member
+    return f"rollout {rollout.id} ({rollout.name}, by {author})"

@@ -16,134 +16,138 @@ from operator import attrgetter
 from types import NoneType
 from typing import Annotated, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
-Plain = dict[str, Any]
-Turn = Callable[[Any], Any]
-Turns = tuple[Turn | None, Turn | None]  # (encoder, decoder); None means no conversion.
+JsonDict = dict[str, Any]
+Converter = Callable[[Any], Any]
+Codec = tuple[Converter | None, Converter | None]  # (encoder, decoder); None means no conversion.
 T = TypeVar("T")
 
 
-def to_plain(value: Any) -> Plain:
+def to_dict(value: Any) -> JsonDict:
     """Convert a dataclass instance to a dict, omitting fields that have their default value."""
-    kind: Any = type(value)
-    return cast(Plain, _writer(kind, whole=False)(value))
+    cls: Any = type(value)
+    return cast(JsonDict, _make_encoder(cls, full=False)(value))
 
 
-def whole_plain(value: Any) -> Plain:
+def to_full_dict(value: Any) -> JsonDict:
     """Convert a dataclass instance to a dict with all of its fields, for external consumers."""
-    kind: Any = type(value)
-    return cast(Plain, _writer(kind, whole=True)(value))
+    cls: Any = type(value)
+    return cast(JsonDict, _make_encoder(cls, full=True)(value))
 
 
-def from_plain(kind: type[T], plain: Plain) -> T:
+def from_dict(cls: type[T], data: JsonDict) -> T:
     """
-    Build an instance of `kind` from the result of `to_plain`.
+    Build an instance of `cls` from the result of `to_dict`.
 
     Malformed input raises KeyError, TypeError, ValueError or AttributeError.
     """
-    return cast(T, _reader(cast(Any, kind))(plain))
+    return cast(T, _make_decoder(cast(Any, cls))(data))
 
 
 @cache
-def _writer(kind: type, *, whole: bool) -> Turn:
-    always, perhaps = [], []
-    for name, default, (write, _) in _fields(kind, whole=whole):
-        if whole or default is MISSING:
-            always.append((name, write))
+def _make_encoder(cls: type, *, full: bool) -> Converter:
+    required, optional = [], []
+    for name, default, (write, _) in _field_codecs(cls, full=full):
+        if full or default is MISSING:
+            required.append((name, write))
         else:
-            perhaps.append((name, default, write))
+            optional.append((name, default, write))
 
-    def write_fields(value: Any) -> Plain:
-        plain = {}
-        for name, write in always:
+    def write_fields(value: Any) -> JsonDict:
+        data = {}
+        for name, write in required:
             given = getattr(value, name)
-            plain[name] = given if write is None else write(given)
-        for name, default, write in perhaps:
+            data[name] = given if write is None else write(given)
+        for name, default, write in optional:
             given = getattr(value, name)
             if given is not default and given != default:
-                plain[name] = given if write is None else write(given)
-        return plain
+                data[name] = given if write is None else write(given)
+        return data
 
     return write_fields
 
 
 @cache
-def _reader(kind: type) -> Turn:
-    readers = {name: read for name, _, (_, read) in _fields(kind, whole=False)}
+def _make_decoder(cls: type) -> Converter:
+    readers = {name: read for name, _, (_, read) in _field_codecs(cls, full=False)}
 
-    def read_fields(plain: Plain) -> Any:
+    def read_fields(data: JsonDict) -> Any:
         given = {}
-        for name, value in plain.items():
+        for name, value in data.items():
             read = readers[name]
             given[name] = value if read is None else read(value)
-        return kind(**given)
+        return cls(**given)
 
     return read_fields
 
 
-def _fields(kind: type, *, whole: bool) -> list[tuple[str, Any, Turns]]:
+def _field_codecs(cls: type, *, full: bool) -> list[tuple[str, Any, Codec]]:
     """Return the name, default value and (encoder, decoder) of each field."""
-    hints = get_type_hints(kind, include_extras=True)
+    hints = get_type_hints(cls, include_extras=True)
     found = []
-    for each in fields(kind):
+    for each in fields(cls):
         default = each.default if each.default_factory is MISSING else each.default_factory()
-        found.append((each.name, default, _turns(hints[each.name], whole)))
+        found.append((each.name, default, _codec_for(hints[each.name], full)))
     return found
 
 
-def _turns(hint: Any, whole: bool) -> Turns:
-    origin, inside = get_origin(hint), get_args(hint)
-    if NoneType in inside:
-        return _turns_of_optional(inside, whole)
+def _codec_for(hint: Any, full: bool) -> Codec:
+    origin, args = get_origin(hint), get_args(hint)
+    if NoneType in args:
+        return _optional_codec(args, full)
     if origin is tuple:
-        return _turns_of_tuple(inside, whole)
+        return _tuple_codec(args, full)
     if origin in (Mapping, Annotated):
-        return _turns_of_mapping(hint, whole)
+        return _mapping_codec(hint, full)
     if is_dataclass(hint):
-        return _writer(cast(type, hint), whole=whole), _reader(cast(type, hint))
-    if hasattr(hint, "from_plain"):
-        return hint.to_plain, hint.from_plain
-    is_word = isinstance(hint, type) and issubclass(hint, StrEnum)  # Serialised as a string.
-    return None, hint if is_word else None
+        return _make_encoder(cast(type, hint), full=full), _make_decoder(cast(type, hint))
+    if hasattr(hint, "from_dict"):
+        return hint.to_dict, hint.from_dict
+    is_enum = isinstance(hint, type) and issubclass(hint, StrEnum)  # Serialised as a string.
+    return None, hint if is_enum else None
 
 
-def _turns_of_mapping(hint: Any, whole: bool) -> Turns:
+def _mapping_codec(hint: Any, full: bool) -> Codec:
     if get_origin(hint) is Mapping:
-        write, read = _turns(get_args(hint)[1], whole)
-        return write and _by_key(write), _by_key(read) if read else dict
+        write, read = _codec_for(get_args(hint)[1], full)
+        return write and _map_values(write), _map_values(read) if read else dict
     mapping, name = get_args(hint)  # Keyed by an attribute of its values, so stored as a list.
-    one, key = get_args(mapping)[1], attrgetter(name)
-    write, read = _writer(one, whole=whole), _reader(one)
+    item_type, key = get_args(mapping)[1], attrgetter(name)
+    write, read = _make_encoder(item_type, full=full), _make_decoder(item_type)
     return (
         lambda found: [*map(write, found.values())],
-        lambda plain: {key(value): value for value in map(read, plain)},
+        lambda data: {key(value): value for value in map(read, data)},
     )
 
 
-def _by_key(turn: Turn) -> Turn:
-    return lambda found: {key: turn(value) for key, value in found.items()}
+def _map_values(convert: Converter) -> Converter:
+    return lambda found: {key: convert(value) for key, value in found.items()}
 
 
-def _turns_of_optional(inside: tuple[Any, ...], whole: bool) -> Turns:
-    words = [word for each in inside if get_origin(each) is Literal for word in get_args(each)]
-    [one] = [each for each in inside if each is not NoneType and get_origin(each) is not Literal]
-    write, read = _turns(one, whole)
+def _optional_codec(args: tuple[Any, ...], full: bool) -> Codec:
+    literals = [
+        literal for each in args if get_origin(each) is Literal for literal in get_args(each)
+    ]
+    [item_type] = [
+        each for each in args if each is not NoneType and get_origin(each) is not Literal
+    ]
+    write, read = _codec_for(item_type, full)
     return (
         write and (lambda value: None if value is None else write(value)),
-        read and (lambda plain: plain if plain is None or plain in words else read(plain)),
+        read and (lambda data: data if data is None or data in literals else read(data)),
     )
 
 
-def _turns_of_tuple(inside: tuple[Any, ...], whole: bool) -> Turns:
-    if inside[-1] is Ellipsis:
-        write, read = _turns(inside[0], whole)
+def _tuple_codec(args: tuple[Any, ...], full: bool) -> Codec:
+    if args[-1] is Ellipsis:
+        write, read = _codec_for(args[0], full)
         return (
             write and (lambda value: [*map(write, value)]),
-            (lambda plain: tuple(map(read, plain))) if read else tuple,
+            (lambda data: tuple(map(read, data))) if read else tuple,
         )
-    turns = [_turns(each, whole) for each in inside]
+    codecs = [_codec_for(each, full) for each in args]
 
-    def turn(values: Any, way: int) -> list[Any]:
-        pairs = zip(values, turns, strict=True)
-        return [do(value) if (do := both[way]) else value for value, both in pairs]
+    def convert(values: Any, direction: int) -> list[Any]:
+        pairs = zip(values, codecs, strict=True)
+        return [do(value) if (do := codec[direction]) else value for value, codec in pairs]
 
-    return lambda value: turn(value, 0), lambda plain: tuple(turn(plain, 1))
+    return lambda value: convert(value, 0), lambda data: tuple(convert(data, 1))

@@ -6,25 +6,25 @@ from collections.abc import Iterator, Mapping
 from dataclasses import field
 from typing import Annotated, Any
 
-from lb.model import ElectionRule
-from lb.registry.idempotency import Answers
-from lb.registry.serialize import Plain, from_plain, to_plain
+from lb.model import ElectionAlgorithm
+from lb.registry.idempotency import IdempotencyCache
+from lb.registry.serialize import JsonDict, from_dict, to_dict
 from lb.registry.values import (
-    LEVEL,
+    FEATURE_LEVEL,
     Block,
     Lock,
     Member,
     Purge,
     Rollout,
+    RolloutStage,
     Split,
-    Stage,
     UpstreamEntry,
-    digest_of_pieces,
+    digest_chunks,
     encode,
 )
 from lb.support.fast_dataclass import dataclass, replace
 
-PIECE_LEVELS = 4  # Nesting depth at which one chunk is a single backend of an upstream.
+CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Registry:
     id: str
     revision: int = 0
     upstreams: Mapping[str, UpstreamEntry] = field(default_factory=dict)
-    answers: Answers = field(default_factory=Answers)
+    answers: IdempotencyCache = field(default_factory=IdempotencyCache)
     members: Annotated[Mapping[int, Member], "id"] = field(default_factory=dict)
     removed: tuple[int, ...] = ()
     level: int = 1
@@ -56,7 +56,7 @@ class Registry:
     # By client; may include expired ones.
     blocks: Mapping[str, Block] = field(default_factory=dict)
     purges: tuple[Purge, ...] = ()  # The latest purge of each scope, newest last.
-    election: ElectionRule = "raft"  # Initially set when the cluster is bootstrapped.
+    election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
     moved: str = ""  # The store that the registry has moved to; see `moving`.
 
     def rollout(self, id_: int) -> Rollout | None:
@@ -64,23 +64,26 @@ class Registry:
         return next((each for each in self.rollouts if each.id == id_), None)
 
     @property
-    def voting(self) -> Rollout | None:
+    def voting_rollout(self) -> Rollout | None:
         """The rollout that is being voted on, if any."""
-        return next((each for each in self.rollouts if each.stage is Stage.VOTING), None)
+        return next((each for each in self.rollouts if each.stage is RolloutStage.VOTING), None)
 
     @property
-    def in_force(self) -> Rollout | None:
+    def active_rollout(self) -> Rollout | None:
         """The active rollout, or None if each instance uses its own config file."""
         return next((each for each in self.rollouts if each.is_active), None)
 
 
-def registry_from_plain(plain: Plain) -> Registry:
+def registry_from_dict(data: JsonDict) -> Registry:
     """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
-    if (level := plain.get("level", 1)) > LEVEL:
+    if (level := data.get("level", 1)) > FEATURE_LEVEL:
         raise ValueError(
-            f"the cluster state has feature level {level}, but this version supports up to {LEVEL}"
+
+                f"the cluster state has feature level {level}, but this version "
+                f"supports up to {FEATURE_LEVEL}"
+
         )
-    return from_plain(Registry, plain)
+    return from_dict(Registry, data)
 
 
 def state_hash(registry: Registry) -> str:
@@ -98,23 +101,23 @@ def state_hash(registry: Registry) -> str:
     other threads for the duration.
     """
     rollouts = tuple(replace(each, why="") for each in registry.rollouts)
-    plain = to_plain(replace(registry, answers=Answers(), rollouts=rollouts))
+    data = to_dict(replace(registry, answers=IdempotencyCache(), rollouts=rollouts))
     if registry.answers:
-        plain["answers"] = registry.answers
-    return digest_of_pieces(_pieces(plain, PIECE_LEVELS))
+        data["answers"] = registry.answers
+    return digest_chunks(_json_chunks(data, CHUNK_DEPTH))
 
 
-def _pieces(plain: Any, levels: int) -> Iterator[str]:
+def _json_chunks(data: Any, levels: int) -> Iterator[str]:
     """Yield the JSON that `digest` hashes, split into chunks down to a depth of `levels`."""
-    if isinstance(plain, Answers):
-        yield from plain.pieces()
+    if isinstance(data, IdempotencyCache):
+        yield from data.json_chunks()
         return
-    if not levels or not isinstance(plain, dict) or not plain:
-        yield encode(plain)
+    if not levels or not isinstance(data, dict) or not data:
+        yield encode(data)
         return
-    before = "{"
-    for key in sorted(plain):
-        yield f"{before}{encode(key)}:"
-        yield from _pieces(plain[key], levels - 1)
-        before = ","
+    separator = "{"
+    for key in sorted(data):
+        yield f"{separator}{encode(key)}:"
+        yield from _json_chunks(data[key], levels - 1)
+        separator = ","
     yield "}"

@@ -7,7 +7,7 @@ time, the latest, so that a short weight override cannot cut a drain short.
 
 That end time is `until`, taken from the wall clock of the instance that received the request. It is
 shown to users and identifies the override within the cluster. The leader decides when it has been
-reached; see `IntentClock`.
+reached; see `OverrideTimers`.
 """
 
 from __future__ import annotations
@@ -16,46 +16,48 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from lb.model import State
-from lb.registry.commands import Fields, PatchBackend
+from lb.registry.commands import BackendFields, PatchBackend
 from lb.registry.state import Registry
 from lb.registry.values import BackendEntry
 from lb.support.fast_dataclass import replace
 
-LASTING_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
+OVERRIDE_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 
 DUE_MAX = 1_000  # Overrides ended per command; the rest follow in the next one.
 # Backends timed by the monotonic clock. Beyond this limit, the oldest overrides use the wall clock.
-MEASURED_MAX = 10_000
+MONOTONIC_TIMERS_MAX = 10_000
 
-Intent = tuple[str, str, float]  # (upstream, backend key, `until`)
+Override = tuple[str, str, float]  # (upstream, backend key, `until`)
 
 
-def begin(before: BackendEntry, after: BackendEntry, said: Fields, until: float) -> BackendEntry:
-    """Return `after` with the fields in `said` set to revert at wall-clock time `until`."""
-    names = _names(said)
-    back = {name: _plain(getattr(before, name)) for name in names}
+def begin_override(
+    before: BackendEntry, after: BackendEntry, fields: BackendFields, until: float
+) -> BackendEntry:
+    """Return `after` with the fields in `fields` set to revert at wall-clock time `until`."""
+    names = _specified_fields(fields)
+    previous = {name: _to_json_value(getattr(before, name)) for name in names}
     if before.until is not None and set(before.back) - set(names):
         until = max(until, before.until)
-    return replace(after, until=until, back=back | dict(before.back))
+    return replace(after, until=until, back=previous | dict(before.back))
 
 
-def settle(entry: BackendEntry, names: Iterable[str]) -> BackendEntry:
+def make_permanent(entry: BackendEntry, names: Iterable[str]) -> BackendEntry:
     """Return the backend with the named fields made permanent."""
     if entry.until is None:
         return entry
-    back = {name: value for name, value in entry.back.items() if name not in names}
-    return replace(entry, until=entry.until if back else None, back=back)
+    previous = {name: value for name, value in entry.back.items() if name not in names}
+    return replace(entry, until=entry.until if previous else None, back=previous)
 
 
-def end(entry: BackendEntry) -> BackendEntry:
+def revert_override(entry: BackendEntry) -> BackendEntry:
     """Return the backend with its overrides reverted. Permanent changes are preserved."""
-    back = dict(entry.back)
-    if "state" in back:
-        back["state"] = State(back["state"])
-    return replace(entry, until=None, back={}, **back)
+    previous = dict(entry.back)
+    if "state" in previous:
+        previous["state"] = State(previous["state"])
+    return replace(entry, until=None, back={}, **previous)
 
 
-def intents(registry: Registry) -> Iterator[Intent]:
+def iter_overrides(registry: Registry) -> Iterator[Override]:
     """Yield all overrides in the registry."""
     for name, upstream in registry.upstreams.items():
         for key, entry in upstream.backends.items():
@@ -63,7 +65,7 @@ def intents(registry: Registry) -> Iterator[Intent]:
                 yield name, key, entry.until
 
 
-class IntentClock:
+class OverrideTimers:
     """
     One member's timers for overrides. `now` is the process's monotonic time, in seconds.
 
@@ -75,34 +77,40 @@ class IntentClock:
 
     def __init__(self) -> None:
         # (upstream, key) -> (`until`, local monotonic deadline)
-        self._ends: dict[tuple[str, str], tuple[float | None, float]] = {}
+        self._deadlines: dict[tuple[str, str], tuple[float | None, float]] = {}
 
-    def begin(self, said: PatchBackend, after: BackendEntry, now: float) -> None:
+    def start_timer(self, command: PatchBackend, after: BackendEntry, now: float) -> None:
         """Start the timer for an override that was just applied and resulted in `after`."""
-        assert said.lasts is not None, "internal error: a temporary backend change has no expiry"
-        name, end = (said.upstream, said.key), now + said.lasts
-        known = self._ends.pop(name, None)
-        if set(after.back) - set(_names(said.fields)):  # An earlier override shares the end time.
+        assert command.lasts is not None, "internal error: a temporary backend change has no expiry"
+        name, end = (command.upstream, command.key), now + command.lasts
+        known = self._deadlines.pop(name, None)
+        if set(after.back) - set(
+            _specified_fields(command.fields)
+        ):  # An earlier override shares the end time.
             if known is None:
                 return
             end = max(end, known[1])
-        self._ends[name] = after.until, end
-        if len(self._ends) > MEASURED_MAX:
-            del self._ends[next(iter(self._ends))]
+        self._deadlines[name] = after.until, end
+        if len(self._deadlines) > MONOTONIC_TIMERS_MAX:
+            del self._deadlines[next(iter(self._deadlines))]
 
-    def due(self, lasting: Iterable[Intent], now: float, wall: float) -> tuple[Intent, ...]:
+    def expired_overrides(
+        self, overrides: Iterable[Override], now: float, wall: float
+    ) -> tuple[Override, ...]:
         """Return up to `DUE_MAX` expired overrides. `wall` is the wall-clock time in seconds."""
-        return tuple(islice((each for each in lasting if self._is_over(each, now, wall)), DUE_MAX))
+        return tuple(
+            islice((each for each in overrides if self._is_expired(each, now, wall)), DUE_MAX)
+        )
 
-    def _is_over(self, intent: Intent, now: float, wall: float) -> bool:
-        name, key, until = intent
-        known, end = self._ends.get((name, key), (None, 0.0))
+    def _is_expired(self, override: Override, now: float, wall: float) -> bool:
+        name, key, until = override
+        known, end = self._deadlines.get((name, key), (None, 0.0))
         return end <= now if known == until else until <= wall
 
 
-def _names(said: Fields) -> list[str]:
-    return [name for name in LASTING_FIELDS if getattr(said, name) is not None]
+def _specified_fields(fields: BackendFields) -> list[str]:
+    return [name for name in OVERRIDE_FIELDS if getattr(fields, name) is not None]
 
 
-def _plain(value: object) -> object:
+def _to_json_value(value: object) -> object:
     return value.value if isinstance(value, State) else value

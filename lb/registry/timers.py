@@ -12,12 +12,14 @@ is proposed, the item cannot be renewed here, because it may already have expire
 
 The caller must:
 
-- Call `watch` when the first entry of its own term is applied, not when it is elected. Until then,
+- Call `update_term` when the first entry of its own term is applied, not when it is elected. Until
+    then,
   the log may still contain an expiry that the previous leader proposed.
-- Acknowledge a renewal only after a majority has subsequently confirmed a leader, and `still_leads`
+- Acknowledge a renewal only after a majority has subsequently confirmed a leader, and
+    `is_leader_in`
   shows that it is this member in the same term. Otherwise a new leader, unaware of the renewal, may
   have expired the item.
-- Call `extend` after a stall, during which clients could not renew.
+- Call `extend_all` after a stall, during which clients could not renew.
 
 `now` is the process's monotonic time and `at` is wall-clock time, both in seconds. Temporary
 overrides use a separate timer in `intents`, because they cannot be renewed and so need no restart.
@@ -29,134 +31,144 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
-from lb.registry.commands import Command, Due, ExpireLeases
+from lb.registry.commands import Command, DueLease, ExpireLeases
 from lb.registry.locks import EndLocks
-from lb.registry.rollouts import VOTE_SECONDS_MAX, ExpireRollout
+from lb.registry.rollouts import VOTE_TIMEOUT_S, ExpireRollout
 from lb.registry.state import Registry
-from lb.registry.values import By, Stage
+from lb.registry.values import Actor, RolloutStage
 
-LOOK_SECONDS = 0.5  # Interval between scans for registry changes while nothing is due.
-GATHER_SECONDS = 1.0  # Leases that expire within this time of the first share one command.
+SCAN_INTERVAL_S = 0.5  # Interval between scans for registry changes while nothing is due.
+BATCH_WINDOW_S = 1.0  # Leases that expire within this time of the first share one command.
 WITNESS_TTLS = 3  # TTLs for which other leases must be renewed before a suspect may expire.
 # A waiter that is granted a lock must renew it within this time, so that a dead waiter does not
 # delay the next one for long.
-CLAIM_SECONDS = 5.0
+FIRST_RENEWAL_S = 5.0
 # Grace period in seconds. The instance that received a lock request normally ends its wait; the
 # leader does so only if that instance has exited.
-WAIT_SLACK = 5.0
+WAIT_GRACE_S = 5.0
 # Leases per command. Those of one upstream are never split, because the mass-expiry guard needs to
 # see them together.
 DUE_MAX = 10_000
-ENDS_MAX = 1_000  # Locks per command.
+LOCK_EXPIRIES_MAX = 1_000  # Locks per command.
 
-Part = TypeVar("Part", bound=tuple[object, ...])
-Timed = Iterable[tuple[Part, float, float]]  # (item, seconds after a renewal, initial seconds)
-Held = tuple[str, str, int]  # (lock name, request, fencing token or 0 while waiting)
+ItemT = TypeVar("ItemT", bound=tuple[object, ...])
+TimedItems = Iterable[
+    tuple[ItemT, float, float]
+]  # (item, seconds after a renewal, initial seconds)
+LockTimerKey = tuple[str, str, int]  # (lock name, request, fencing token or 0 while waiting)
 
 
-class Clock(Generic[Part]):
+class TimerSet(Generic[ItemT]):
     """The deadlines of one kind of item. Expiry is delayed by `gather` seconds for batching."""
 
-    def __init__(self, gather: float = 0.0) -> None:
-        self.ends: dict[Part, float] = {}
-        self.claimed: dict[Part, float] = {}  # When each item's expiry was first proposed.
-        self._first = math.inf  # A lower bound on the earliest deadline.
-        self._gather = gather
+    def __init__(self, batch_window: float = 0.0) -> None:
+        self.deadlines: dict[ItemT, float] = {}
+        self.proposed: dict[ItemT, float] = {}  # When each item's expiry was first proposed.
+        self._earliest = math.inf  # A lower bound on the earliest deadline.
+        self._batch_window = batch_window
 
-    def begin(self, parts: Timed[Part], now: float, extra: float) -> None:
+    def restart_all(self, items: TimedItems[ItemT], now: float, extra: float) -> None:
         """Restart all timers with their full duration plus `extra` seconds."""
-        self.claimed = {}
-        self.ends = {part: now + whole + extra for part, whole, _ in parts}
-        self._first = min(self.ends.values(), default=math.inf)
+        self.proposed = {}
+        self.deadlines = {item: now + duration + extra for item, duration, _ in items}
+        self._earliest = min(self.deadlines.values(), default=math.inf)
 
-    def extend(self, parts: Timed[Part], now: float) -> None:
+    def extend_all(self, items: TimedItems[ItemT], now: float) -> None:
         """Restart all timers, except for items whose expiry has been proposed."""
-        self.ends |= {part: now + whole for part, whole, _ in parts if part not in self.claimed}
+        self.deadlines |= {
+            item: now + duration for item, duration, _ in items if item not in self.proposed
+        }
 
-    def follow(self, parts: Timed[Part], now: float) -> set[Part]:
+    def sync_items(self, items: TimedItems[ItemT], now: float) -> set[ItemT]:
         """Track exactly the given items, keeping existing deadlines. Return the new items."""
-        before = self.ends
-        self.ends = {part: before.get(part, now + first) for part, _, first in parts}
-        self.claimed = {part: at for part, at in self.claimed.items() if part in self.ends}
-        self._first = min(self.ends.values(), default=math.inf)
-        return self.ends.keys() - before.keys()
+        before = self.deadlines
+        self.deadlines = {item: before.get(item, now + initial) for item, _, initial in items}
+        self.proposed = {item: at for item, at in self.proposed.items() if item in self.deadlines}
+        self._earliest = min(self.deadlines.values(), default=math.inf)
+        return self.deadlines.keys() - before.keys()
 
-    def renew(self, part: Part, whole: float, now: float) -> bool:
-        """Restart one timer with `whole` seconds. Return False if its expiry has been proposed."""
-        if part in self.claimed:
+    def renew(self, item: ItemT, duration: float, now: float) -> bool:
+        """
+        Restart one timer with `duration` seconds. Return False if its expiry has been proposed.
+        """
+        if item in self.proposed:
             return False
-        self.ends[part] = now + whole
+        self.deadlines[item] = now + duration
         return True
 
     def is_due(self, now: float) -> bool:
         """Whether an item may have expired. It may also have been renewed since the last scan."""
-        return self._first + self._gather <= now
+        return self._earliest + self._batch_window <= now
 
-    def due(self, now: float) -> list[Part]:
+    def expired_items(self, now: float) -> list[ItemT]:
         """Return the expired items."""
-        return [part for part, end in self.ends.items() if end <= now] if self.is_due(now) else []
+        return (
+            [item for item, end in self.deadlines.items() if end <= now] if self.is_due(now) else []
+        )
 
-    def claim(self, parts: Iterable[Part], now: float) -> None:
+    def mark_proposed(self, items: Iterable[ItemT], now: float) -> None:
         """Mark the items' expiry as proposed, which prevents further renewals."""
-        for part in parts:
-            self.claimed.setdefault(part, now)
+        for item in items:
+            self.proposed.setdefault(item, now)
 
 
-class LeaderClocks:
+class LeaderTimers:
     """All expiry timers of a leader. `term` is the term they run in, or 0 while stopped."""
 
     def __init__(self) -> None:
         self.term = 0
         self._registry = Registry("")
-        self._look_at = 0.0
-        self._leases: Clock[Due] = Clock(GATHER_SECONDS)
-        self._locks: Clock[Held] = Clock()
-        self._rollouts: Clock[tuple[int, Stage]] = Clock()
+        self._next_scan = 0.0
+        self._leases: TimerSet[DueLease] = TimerSet(BATCH_WINDOW_S)
+        self._locks: TimerSet[LockTimerKey] = TimerSet()
+        self._rollouts: TimerSet[tuple[int, RolloutStage]] = TimerSet()
         # By upstream: the start and end of the latest period of uninterrupted lease renewals.
         self._renewed: dict[str, tuple[float, float]] = {}
 
     @property
-    def are_busy(self) -> bool:
+    def has_timers(self) -> bool:
         """Whether any timer is running."""
-        return self.term != 0 and bool(self._leases.ends or self._locks.ends or self._rollouts.ends)
+        return self.term != 0 and bool(
+            self._leases.deadlines or self._locks.deadlines or self._rollouts.deadlines
+        )
 
-    def watch(self, leading: int, registry: Registry, now: float, extra: float) -> None:
+    def update_term(self, leader_term: int, registry: Registry, now: float, extra: float) -> None:
         """
         Start or stop the timers when leadership changes.
 
-        `leading` is the term in which this member is leader, or 0. `extra` is the margin, in
+        `leader_term` is the term in which this member is leader, or 0. `extra` is the margin, in
         seconds, that is added to every timer.
         """
-        if leading == self.term:
+        if leader_term == self.term:
             return
-        self.term, self._registry, self._renewed = leading, registry, {}
-        seen = registry if leading else Registry("")
-        self._leases.begin(_leases(seen), now, extra)
-        self._locks.begin(_locks(seen), now, extra)
-        self._rollouts.begin(_rollouts(seen), now, extra)
+        self.term, self._registry, self._renewed = leader_term, registry, {}
+        seen = registry if leader_term else Registry("")
+        self._leases.restart_all(_lease_timers(seen), now, extra)
+        self._locks.restart_all(_lock_timers(seen), now, extra)
+        self._rollouts.restart_all(_rollout_timers(seen), now, extra)
 
-    def extend(self, now: float) -> None:
+    def extend_all(self, now: float) -> None:
         """Restart all timers after a stall, during which clients could not renew."""
         self._renewed = {}
-        self._leases.extend(_leases(self._registry), now)
-        self._locks.extend(_locks(self._registry), now)
-        self._rollouts.extend(_rollouts(self._registry), now)
+        self._leases.extend_all(_lease_timers(self._registry), now)
+        self._locks.extend_all(_lock_timers(self._registry), now)
+        self._rollouts.extend_all(_rollout_timers(self._registry), now)
 
-    def still_leads(self, term: int, leading: int) -> bool:
-        """Whether this member still leads in `term`, the term of a renewal. See `watch`."""
-        return term == leading != 0
+    def is_leader_in(self, term: int, leader_term: int) -> bool:
+        """Whether this member still leads in `term`, the term of a renewal. See `update_term`."""
+        return term == leader_term != 0
 
-    def follow(self, registry: Registry, now: float) -> None:
+    def sync_timers(self, registry: Registry, now: float) -> None:
         """Synchronise the timers with the registry, starting timers for new items."""
-        before, self._registry, self._look_at = self._registry, registry, now + LOOK_SECONDS
+        before, self._registry, self._next_scan = self._registry, registry, now + SCAN_INTERVAL_S
         if registry.granted != before.granted or self._leases.is_due(now):
-            for upstream, key, _ in self._leases.follow(_leases(registry), now):
+            for upstream, key, _ in self._leases.sync_items(_lease_timers(registry), now):
                 # Repeated registration counts as renewal.
-                self._note_renewal(upstream, registry.upstreams[upstream].backends[key].ttl, now)
+                self._record_renewal(upstream, registry.upstreams[upstream].backends[key].ttl, now)
         if registry.locks is not before.locks or self._locks.is_due(now):
-            self._locks.follow(_locks(registry), now)
+            self._locks.sync_items(_lock_timers(registry), now)
         if registry.rollouts is not before.rollouts:
-            self._rollouts.follow(_rollouts(registry), now)
+            self._rollouts.sync_items(_rollout_timers(registry), now)
 
     # --- Renewals -----------------------------------------------------------------------------
 
@@ -168,7 +180,7 @@ class LeaderClocks:
             return False
         if not self._leases.renew((upstream, key, entry.lease), entry.ttl, now):
             return False
-        self._note_renewal(upstream, entry.ttl, now)
+        self._record_renewal(upstream, entry.ttl, now)
         return True
 
     def renew_lock(self, registry: Registry, name: str, token: int, now: float) -> bool:
@@ -184,7 +196,7 @@ class LeaderClocks:
             return False
         return self._locks.renew((name, lock.holder.request, token), lock.holder.ttl, now)
 
-    def _note_renewal(self, upstream: str, ttl: float | None, now: float) -> None:
+    def _record_renewal(self, upstream: str, ttl: float | None, now: float) -> None:
         since, until = self._renewed.get(upstream, (now, now))
         self._renewed[upstream] = (since if now <= until + (ttl or 0.0) else now, now)
 
@@ -193,76 +205,78 @@ class LeaderClocks:
     def is_due(self, registry: Registry, now: float) -> bool:
         """Periodically synchronise with the registry, and return whether an expiry may be due."""
         clocks = (self._leases, self._locks, self._rollouts)
-        if now >= self._look_at or any(clock.is_due(now) for clock in clocks):
-            self.follow(registry, now)
+        if now >= self._next_scan or any(clock.is_due(now) for clock in clocks):
+            self.sync_timers(registry, now)
         return self.term != 0 and any(clock.is_due(now) for clock in clocks)
 
-    def ends(self, registry: Registry, now: float, own: str, at: float) -> Iterator[Command]:
+    def expiry_commands(
+        self, registry: Registry, now: float, member: str, at: float
+    ) -> Iterator[Command]:
         """
-        Yield the expiry commands that are due. `own` is this member's name.
+        Yield the expiry commands that are due. `member` is this member's name.
 
         The commands are valid only in the current term and must never be forwarded.
         """
         if self.is_due(registry, now):
-            for propose in (self.end_leases, self.end_locks, self.end_rollout):
-                if command := propose(now, own, at):
+            for propose in (self.expire_leases, self.expire_locks, self.expire_rollout):
+                if command := propose(now, member, at):
                     yield command
 
-    def end_leases(self, now: float, own: str, at: float) -> ExpireLeases | None:
+    def expire_leases(self, now: float, member: str, at: float) -> ExpireLeases | None:
         """Return the command that expires the leases found by `is_due`, or None."""
-        due = sorted(self._leases.due(now))
+        due = sorted(self._leases.expired_items(now))
         if not due:
             return None
         last = due[:DUE_MAX][-1][0]
         due = [each for each in due if each[0] <= last]
-        self._leases.claim(due, now)
+        self._leases.mark_proposed(due, now)
         witnessed = []
-        for part in due:
-            upstream, key, _ = part
+        for item in due:
+            upstream, key, _ = item
             ttl = self._registry.upstreams[upstream].backends[key].ttl or 0.0
             since, until = self._renewed.get(upstream, (now, now))
-            if until - max(since, self._leases.claimed[part]) >= WITNESS_TTLS * ttl:
+            if until - max(since, self._leases.proposed[item]) >= WITNESS_TTLS * ttl:
                 witnessed.append((upstream, key))
-            self._leases.ends[part] = now + ttl  # If the guard retains it, try again then.
-        by = By(member=own, source="lease")
+            self._leases.deadlines[item] = now + ttl  # If the guard retains it, try again then.
+        by = Actor(member=member, source="lease")
         return ExpireLeases(
             by=by, at=at, term=self.term, due=tuple(due), witnessed=tuple(witnessed)
         )
 
-    def end_locks(self, now: float, own: str, at: float) -> EndLocks | None:
+    def expire_locks(self, now: float, member: str, at: float) -> EndLocks | None:
         """Return the command that ends expired locks and lock waits, or None."""
-        due = self._locks.due(now)[:ENDS_MAX]
-        self._locks.claim(due, now)
+        due = self._locks.expired_items(now)[:LOCK_EXPIRIES_MAX]
+        self._locks.mark_proposed(due, now)
         ends = tuple((name, request) for name, request, _ in due)
-        by = By(member=own, source="lease")
+        by = Actor(member=member, source="lease")
         return EndLocks(by=by, at=at, term=self.term, ends=ends) if ends else None
 
-    def end_rollout(self, now: float, own: str, at: float) -> ExpireRollout | None:
+    def expire_rollout(self, now: float, member: str, at: float) -> ExpireRollout | None:
         """Return the command that ends a rollout that has timed out, or None."""
-        by = By(member=own, source="rollout")
-        for id_, stage in self._rollouts.due(now):
+        by = Actor(member=member, source="rollout")
+        for id_, stage in self._rollouts.expired_items(now):
             return ExpireRollout(by=by, at=at, term=self.term, rollout=id_, stage=stage)
         return None
 
 
-def _leases(registry: Registry) -> Timed[Due]:
+def _lease_timers(registry: Registry) -> TimedItems[DueLease]:
     for name, upstream in registry.upstreams.items():
         for key, entry in upstream.backends.items():
             if entry.ttl is not None:
                 yield (name, key, entry.lease), entry.ttl, entry.ttl
 
 
-def _locks(registry: Registry) -> Timed[Held]:
+def _lock_timers(registry: Registry) -> TimedItems[LockTimerKey]:
     for name, lock in registry.locks.items():
         holder = lock.holder
-        first = min(holder.ttl, CLAIM_SECONDS) if holder.wait else holder.ttl
-        yield (name, holder.request, lock.token), holder.ttl, first
+        initial = min(holder.ttl, FIRST_RENEWAL_S) if holder.wait else holder.ttl
+        yield (name, holder.request, lock.token), holder.ttl, initial
         for each in lock.waiting:
-            yield (name, each.request, 0), each.wait + WAIT_SLACK, each.wait + WAIT_SLACK
+            yield (name, each.request, 0), each.wait + WAIT_GRACE_S, each.wait + WAIT_GRACE_S
 
 
-def _rollouts(registry: Registry) -> Timed[tuple[int, Stage]]:
-    for rollout in (registry.voting, registry.in_force):
-        if rollout is not None and rollout.stage is not Stage.IN_FORCE:
-            whole = rollout.confirm_within if rollout.is_active else VOTE_SECONDS_MAX
-            yield (rollout.id, rollout.stage), whole, whole
+def _rollout_timers(registry: Registry) -> TimedItems[tuple[int, RolloutStage]]:
+    for rollout in (registry.voting_rollout, registry.active_rollout):
+        if rollout is not None and rollout.stage is not RolloutStage.ACTIVE:
+            duration = rollout.confirm_within if rollout.is_active else VOTE_TIMEOUT_S
+            yield (rollout.id, rollout.stage), duration, duration

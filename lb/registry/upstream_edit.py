@@ -9,18 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from lb.registry.commands import BackendChange, Code, Refusal
-from lb.registry.file_merge import Judgement, entry_after
+from lb.registry.commands import BackendChange, Refusal, RefusalCode
+from lb.registry.file_merge import MergeResult, apply_file_change
 from lb.registry.state import Registry
-from lb.registry.timed_changes import LASTING_FIELDS, settle
+from lb.registry.timed_changes import OVERRIDE_FIELDS, make_permanent
 from lb.registry.values import (
     BACKENDS_MAX,
     UPSTREAMS_MAX,
+    AppliedConfig,
     BackendEntry,
-    Changed,
-    Expired,
+    ChangeStamp,
+    ExpiryRecord,
     UpstreamEntry,
-    View,
 )
 from lb.support.fast_dataclass import replace
 
@@ -32,43 +32,43 @@ WRITTEN_FIELDS = (
 )  # fmt: skip
 
 
-class JudgedError(Exception):
+class RefusalError(Exception):
     """Aborts a command with a refusal. It never propagates out of this package."""
 
-    def __init__(self, code: Code, detail: str, hint: str = "") -> None:
+    def __init__(self, code: RefusalCode, detail: str, hint: str = "") -> None:
         super().__init__(detail)
         self.refusal = Refusal(code, detail, hint)
 
 
-class Draft:
+class UpstreamEdit:
     """
     The pending changes to one upstream, whose original state is `before`.
 
-    `granted` is the lease generation counter, carried across all drafts of one command. `about` is
-    the key of the backend to include in the reply.
+    `granted` is the lease generation counter, carried across all drafts of one command.
+    `backend_key` is the key of the backend to include in the reply.
     """
 
     __slots__ = (
         "_touched",
-        "about",
+        "backend_key",
         "before",
         "differs",
         "expired",
         "granted",
+        "is_new",
         "name",
-        "new",
         "stale",
         "view",
     )
 
     def __init__(self, name: str, upstream: UpstreamEntry | None, granted: int) -> None:
         self.name = name
-        self.new = upstream is None
+        self.is_new = upstream is None
         self.before = upstream or UpstreamEntry(0)
-        self.view: View | None = self.before.view
-        self.expired: tuple[Expired, ...] = self.before.expired
+        self.view: AppliedConfig | None = self.before.view
+        self.expired: tuple[ExpiryRecord, ...] = self.before.expired
         self.granted = granted
-        self.about: str | None = None
+        self.backend_key: str | None = None
         self.stale: tuple[str, ...] = ()
         self.differs: tuple[str, ...] = ()
         self._touched: dict[str, BackendEntry | None] = {}
@@ -81,20 +81,20 @@ class Draft:
         if self.get(key) is not entry:
             self._touched[key] = entry
 
-    def take(self, judgement: Judgement, stamp: Changed) -> None:
+    def apply_merge(self, merge: MergeResult, stamp: ChangeStamp) -> None:
         """Apply the accepted changes of a config file."""
-        for change in judgement.apply:
+        for change in merge.changes:
             key = change[0]
-            before, after = self.get(key), entry_after(self.get(key), change, stamp)
+            before, after = self.get(key), apply_file_change(self.get(key), change, stamp)
             if before is not None and after is not None:
-                names = (f for f in LASTING_FIELDS if getattr(before, f) != getattr(after, f))
-                after = settle(after, tuple(names))
+                names = (f for f in OVERRIDE_FIELDS if getattr(before, f) != getattr(after, f))
+                after = make_permanent(after, tuple(names))
             self.put(key, after)
-        self.view = judgement.view
-        self.stale = judgement.stale
-        self.differs = judgement.differs
+        self.view = merge.view
+        self.stale = merge.stale
+        self.differs = merge.differs
 
-    def grant(self) -> int:
+    def grant_lease(self) -> int:
         """Allocate a new lease generation."""
         self.granted += 1
         return self.granted
@@ -106,40 +106,42 @@ class Draft:
         grown = sum((entry is not None) - (key in before) for key, entry in self._touched.items())
         return len(before) + grown
 
-    def loses_any(self) -> bool:
+    def reduces_active(self) -> bool:
         """Whether fewer backends would receive traffic than before."""
         change = 0
         for key, entry in self._touched.items():
             old = self.before.backends.get(key)
-            change += entry is not None and entry.takes_traffic
-            change -= old is not None and old.takes_traffic
+            change += entry is not None and entry.is_active
+            change -= old is not None and old.is_active
         return change < 0
 
-    def active(self) -> Iterator[BackendEntry]:
+    def active_backends(self) -> Iterator[BackendEntry]:
         """Lazily yield the backends that would receive traffic after the changes."""
         for key, entry in self.before.backends.items():
-            if key not in self._touched and entry.takes_traffic:
+            if key not in self._touched and entry.is_active:
                 yield entry
         for touched in self._touched.values():
-            if touched is not None and touched.takes_traffic:
+            if touched is not None and touched.is_active:
                 yield touched
 
     def changes(self) -> tuple[BackendChange, ...]:
         """Return the visible changes, removals first. A lease renewal is not a visible change."""
-        seen = [self._change(key, entry) for key, entry in self._touched.items()]
+        seen = [self._diff_backend(key, entry) for key, entry in self._touched.items()]
         removed = [change for change in seen if change and change.what == "removed"]
         return (*removed, *(change for change in seen if change and change.what != "removed"))
 
-    def _change(self, key: str, entry: BackendEntry | None) -> BackendChange | None:
+    def _diff_backend(self, key: str, entry: BackendEntry | None) -> BackendChange | None:
         old = self.before.backends.get(key)
         if entry is None:
             return None if old is None else BackendChange(key, "removed")
         if old is None:
             return BackendChange(key, "added")
-        of = tuple(name for name in WRITTEN_FIELDS if getattr(old, name) != getattr(entry, name))
-        return BackendChange(key, "changed", of) if of else None
+        fields = tuple(
+            name for name in WRITTEN_FIELDS if getattr(old, name) != getattr(entry, name)
+        )
+        return BackendChange(key, "changed", fields) if fields else None
 
-    def finish(self, changes: tuple[BackendChange, ...], stamp: Changed) -> UpstreamEntry:
+    def build(self, changes: tuple[BackendChange, ...], stamp: ChangeStamp) -> UpstreamEntry:
         """Build the new upstream with `stamp` on its changes. Return `before` if there are none."""
         before, view = self.before, self.view
         touched = {
@@ -152,12 +154,12 @@ class Draft:
         if view is not None and view.changed.revision > stamp.revision:
             # Nothing that affects routing has changed, so the next revision is not consumed.
             view = replace(view, changed=stamp)
-        if not (self.new or touched or view != before.view):
+        if not (self.is_new or touched or view != before.view):
             return before
-        revision = stamp.revision if self.new or changes else before.revision
-        return UpstreamEntry(revision, self._merge(touched), view, self.expired)
+        revision = stamp.revision if self.is_new or changes else before.revision
+        return UpstreamEntry(revision, self._merge_backends(touched), view, self.expired)
 
-    def _merge(self, touched: dict[str, BackendEntry | None]) -> dict[str, BackendEntry]:
+    def _merge_backends(self, touched: dict[str, BackendEntry | None]) -> dict[str, BackendEntry]:
         merged = dict(self.before.backends)
         for key, entry in touched.items():
             if entry is None:
@@ -167,48 +169,50 @@ class Draft:
         return merged
 
 
-def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection[str] = ()) -> None:
-    """Raise `JudgedError` if a size limit would be exceeded. `gone` lists removed upstreams."""
-    for draft in drafts:
-        if draft.size > BACKENDS_MAX:
-            raise JudgedError(
-                Code.TOO_MANY,
-                f"upstream {draft.name} would exceed the limit of {BACKENDS_MAX} backends",
+def check_size_limits(
+    registry: Registry, edits: Collection[UpstreamEdit], removed: Collection[str] = ()
+) -> None:
+    """Raise `RefusalError` if a size limit would be exceeded. `removed` lists removed upstreams."""
+    for edit in edits:
+        if edit.size > BACKENDS_MAX:
+            raise RefusalError(
+                RefusalCode.TOO_MANY,
+                f"upstream {edit.name} would exceed the limit of {BACKENDS_MAX} backends",
             )
-    new = sum(draft.new for draft in drafts)
-    if new and len(registry.upstreams) + new - len(gone) > UPSTREAMS_MAX:
-        raise JudgedError(
-            Code.TOO_MANY,
+    new = sum(edit.is_new for edit in edits)
+    if new and len(registry.upstreams) + new - len(removed) > UPSTREAMS_MAX:
+        raise RefusalError(
+            RefusalCode.TOO_MANY,
             f"the cluster state would exceed the limit of {UPSTREAMS_MAX} upstreams",
             "use `lb upstream remove` to remove upstreams that are no longer in any config file",
         )
 
 
-def require_enough(draft: Draft, active_min: float) -> None:
+def check_active_min(edit: UpstreamEdit, active_min: float) -> None:
     """
-    Raise `JudgedError` if the draft reduces the active backends to none or below `active_min`.
+    Raise `RefusalError` if the draft reduces the active backends to none or below `active_min`.
 
     The fraction is relative to the larger of the old and new backend counts. Otherwise a list cut
     down to one backend would count as 100% active. A draft that does not reduce the number of
     active backends always passes, because it makes nothing worse.
     """
-    if not draft.loses_any():
+    if not edit.reduces_active():
         return
     hint = (
         "add or enable other backends first, or retry with --force (?force=true in the admin API)"
     )
-    if not any(draft.active()):
-        raise JudgedError(
-            Code.WOULD_EMPTY, f"{draft.name} would be left without an active backend", hint
+    if not any(edit.active_backends()):
+        raise RefusalError(
+            RefusalCode.WOULD_EMPTY, f"{edit.name} would be left without an active backend", hint
         )
     units = round(active_min * SHARE_UNITS)
     if not units:
         return  # No minimum is set, so skip counting.
-    left, of = len(list(draft.active())), max(len(draft.before.backends), draft.size)
-    if left * SHARE_UNITS < units * of:
-        raise JudgedError(
-            Code.WOULD_EMPTY,
-            f"{draft.name} would be left with {left} of {of} backends active, "
+    active, total = len(list(edit.active_backends())), max(len(edit.before.backends), edit.size)
+    if active * SHARE_UNITS < units * total:
+        raise RefusalError(
+            RefusalCode.WOULD_EMPTY,
+            f"{edit.name} would be left with {active} of {total} backends active, "
             f"which is below active_min = {active_min:.4g}",
             hint,
         )

@@ -15,26 +15,26 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from lb.model import State
 from lb.registry.commands import (
     ApplyFile,
-    Code,
+    BackendFields,
     Command,
-    Fields,
     PatchBackend,
     PatchUpstream,
     PutBackend,
     Refusal,
+    RefusalCode,
     RemoveBackend,
     RenewLease,
     SyncFile,
 )
-from lb.registry.serialize import to_plain
-from lb.registry.timed_changes import LASTING_FIELDS
-from lb.registry.values import BACKENDS_MAX, BackendEntry, Said
+from lb.registry.serialize import to_dict
+from lb.registry.timed_changes import OVERRIDE_FIELDS
+from lb.registry.values import BACKENDS_MAX, BackendEntry, FileBackend
 
 WEIGHT_MAX = 1_000
 TTL_MIN = 5  # Seconds. A shorter lease could expire during a leader change.
 TTL_MAX = 86_400
-LASTS_MIN = 1  # Shortest temporary override, in seconds.
-LASTS_MAX = 366 * 86_400
+OVERRIDE_MIN_S = 1  # Shortest temporary override, in seconds.
+OVERRIDE_MAX_S = 366 * 86_400
 EDITS_MAX = 1_000  # Backends that one PATCH of an upstream may change.
 LABELS_MAX = 32
 LABEL_LENGTH_MAX = 256
@@ -44,8 +44,8 @@ ADDRESS_LENGTH_MAX = 300
 HOST_LENGTH_MAX = 253
 UNIX_PATH_MAX = 107
 KEY_LENGTH_MAX = 255  # Applies to idempotency keys.
-SHOWN_LENGTH_MAX = 80  # Longest input quoted in an error message.
-ADDRESSES_KNOWN = 1_000  # LRU cache size; the same backends are written repeatedly.
+QUOTED_LENGTH_MAX = 80  # Longest input quoted in an error message.
+ADDRESS_CACHE_SIZE = 1_000  # LRU cache size; the same backends are written repeatedly.
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]+", re.ASCII)
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?(?:\.[A-Za-z0-9_-]+)*\.?", re.ASCII)
@@ -62,29 +62,31 @@ def check_command(command: Command) -> Refusal | None:
         return problem
     match command:
         case PutBackend() | PatchBackend():
-            more = (
-                _check_put(command) if isinstance(command, PutBackend) else _check_lasting(command)
+            extra_problem = (
+                _check_put(command) if isinstance(command, PutBackend) else _check_duration(command)
             )
-            return _first(_check_key(command.key), _check_fields(command.fields), more)
+            return _first_refusal(
+                _check_key(command.key), _check_fields(command.fields), extra_problem
+            )
         case RemoveBackend() | RenewLease():
             return _check_key(command.key)
         case PatchUpstream():
             return _check_edits(command.edits)
         case ApplyFile() | SyncFile():
-            return check_said(command.said or ())
+            return check_file_backends(command.said or ())
         case _:
             return None
 
 
 def check_address(address: str) -> Refusal | None:
     """Validate a backend address. Return a refusal, or None if valid."""
-    sound = is_text(address, ADDRESS_LENGTH_MAX)
-    if not sound or not (
+    valid = is_valid_text(address, ADDRESS_LENGTH_MAX)
+    if not valid or not (
         _is_unix(address) or _is_service(address) or _is_host_port(address.removeprefix(_HTTPS))
     ):
         return Refusal(
-            Code.INVALID,
-            f'"{_shown(address)}" is not a valid backend address',
+            RefusalCode.INVALID,
+            f'"{_truncate_for_error(address)}" is not a valid backend address',
             'write "host:port", "[ipv6]:port", "https://host:port" or "unix:/path"',
         )
     return None
@@ -92,47 +94,55 @@ def check_address(address: str) -> Refusal | None:
 
 def check_entry(entry: BackendEntry) -> Refusal | None:
     """Validate a complete backend entry from outside, such as a backup. Return None if valid."""
-    if entry.name is not None and not is_name(entry.name):
-        return _invalid(f'"{_shown(entry.name)}" is not a valid backend name')
+    if entry.name is not None and not is_valid_name(entry.name):
+        return _invalid_refusal(f'"{_truncate_for_error(entry.name)}" is not a valid backend name')
     if (
         type(entry.backup) is not bool
         or None in entry.labels.values()
         or entry.ttl == 0
-        or not are_networks(entry.networks or ())
+        or not are_valid_networks(entry.networks or ())
     ):
-        return _invalid(f"{_shown(entry.key)} has a field of the wrong type")
-    fields = Fields(address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl)
-    return _first(_check_fields(fields), _check_intent(entry))
-
-
-def _check_intent(entry: BackendEntry) -> Refusal | None:
-    """Validate a temporary override now, since all members will later apply its expiry."""
-    back, until = entry.back, entry.until
-    sound = (
-        (type(until) in (int, float) or (until is None and not back))
-        and set(back) <= {*LASTING_FIELDS}
-        and back.get("state", State.ACTIVE) in {*State}
-        and type(back.get("backup", False)) is bool
+        return _invalid_refusal(f"{_truncate_for_error(entry.key)} has a field of the wrong type")
+    fields = BackendFields(
+        address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl
     )
-    if not sound:
-        return _invalid(f"{_shown(entry.key)} has an invalid expiry time or previous state")
-    return _check_weight(back.get("weight", 1))
+    return _first_refusal(_check_fields(fields), _check_override(entry))
 
 
-def check_said(said: Iterable[Said]) -> Refusal | None:
+def _check_override(entry: BackendEntry) -> Refusal | None:
+    """Validate a temporary override now, since all members will later apply its expiry."""
+    previous, until = entry.back, entry.until
+    valid = (
+        (type(until) in (int, float) or (until is None and not previous))
+        and set(previous) <= {*OVERRIDE_FIELDS}
+        and previous.get("state", State.ACTIVE) in {*State}
+        and type(previous.get("backup", False)) is bool
+    )
+    if not valid:
+        return _invalid_refusal(
+            f"{_truncate_for_error(entry.key)} has an invalid expiry time or previous state"
+        )
+    return _check_weight(previous.get("weight", 1))
+
+
+def check_file_backends(backends: Iterable[FileBackend]) -> Refusal | None:
     """Validate the backend list of a config file. Return a refusal, or None if valid."""
     seen: set[str] = set()
-    for backend in said:
-        if backend.name is not None and not is_name(backend.name):
-            return _invalid(f'"{_shown(backend.name)}" is not a valid backend name')
-        problem = _first(check_address(backend.address), _check_weight(backend.weight))
+    for backend in backends:
+        if backend.name is not None and not is_valid_name(backend.name):
+            return _invalid_refusal(
+                f'"{_truncate_for_error(backend.name)}" is not a valid backend name'
+            )
+        problem = _first_refusal(check_address(backend.address), _check_weight(backend.weight))
         if problem:
             return problem
         if backend.key in seen:
-            return _invalid(f"{backend.key} is listed twice")
+            return _invalid_refusal(f"{backend.key} is listed twice")
         seen.add(backend.key)
     if len(seen) > BACKENDS_MAX:
-        return Refusal(Code.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends")
+        return Refusal(
+            RefusalCode.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends"
+        )
     return None
 
 
@@ -153,7 +163,7 @@ def _is_service(address: str) -> bool:
     return name != address and name.startswith("_") and _HOST.fullmatch(name) is not None
 
 
-@lru_cache(maxsize=ADDRESSES_KNOWN)
+@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def _is_host_port(address: str) -> bool:
     host, colon, port = address.rpartition(":")
     if not colon or not _PORT.fullmatch(port) or int(port) > 65_535:
@@ -172,27 +182,31 @@ def _is_host_port(address: str) -> bool:
 
 def _check_common(command: Command) -> Refusal | None:
     key = command.idempotency_key
-    if not command.about_upstream:
+    if not command.targets_upstream:
         if command.upstream:
-            return _invalid(f"{command.kind} does not apply to a single upstream")
-    elif not is_name(command.upstream):
-        return _invalid(f'"{_shown(command.upstream)}" is not a valid upstream name')
-    if not is_text(command.by.note, NOTE_LENGTH_MAX):
-        return _invalid(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
-    if key is not None and not (key and key.isascii() and is_text(key, KEY_LENGTH_MAX)):
-        return _invalid(f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters")
+            return _invalid_refusal(f"{command.kind} does not apply to a single upstream")
+    elif not is_valid_name(command.upstream):
+        return _invalid_refusal(
+            f'"{_truncate_for_error(command.upstream)}" is not a valid upstream name'
+        )
+    if not is_valid_text(command.by.note, NOTE_LENGTH_MAX):
+        return _invalid_refusal(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
+    if key is not None and not (key and key.isascii() and is_valid_text(key, KEY_LENGTH_MAX)):
+        return _invalid_refusal(
+            f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters"
+        )
     if not 0 <= command.active_min <= 1:
-        return _invalid("active_min must be a fraction from 0 to 1")
+        return _invalid_refusal("active_min must be a fraction from 0 to 1")
     return None
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     """Whether `text` is a valid name. "." and ".." are not: clients strip them from URL paths."""
     fits = len(text) <= NAME_LENGTH_MAX and _NAME.fullmatch(text) is not None
     return fits and text not in {".", ".."}
 
 
-def are_networks(texts: Iterable[object]) -> bool:
+def are_valid_networks(texts: Iterable[object]) -> bool:
     """Whether every item is an IP network or "unix". Members match endpoints against these."""
     try:
         return all(isinstance(text, str) and (text == "unix" or ip_network(text)) for text in texts)
@@ -200,7 +214,7 @@ def are_networks(texts: Iterable[object]) -> bool:
         return False
 
 
-def is_text(text: str, length_max: int) -> bool:
+def is_valid_text(text: str, length_max: int) -> bool:
     """Whether `text` has at most `length_max` characters and can be encoded as UTF-8."""
     if len(text) > length_max:
         return False
@@ -211,24 +225,26 @@ def is_text(text: str, length_max: int) -> bool:
     return True
 
 
-def _shown(text: str) -> str:
-    return text[:SHOWN_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
+def _truncate_for_error(text: str) -> str:
+    return text[:QUOTED_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
 
 
 def _check_key(key: str) -> Refusal | None:
-    return None if is_name(key) else check_address(key)
+    return None if is_valid_name(key) else check_address(key)
 
 
 def _check_put(command: PutBackend) -> Refusal | None:
     if None in (command.fields.labels or {}).values():
-        return _invalid("a label value must be a string")
-    if not are_networks(command.networks or ()):
-        return _invalid("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
+        return _invalid_refusal("a label value must be a string")
+    if not are_valid_networks(command.networks or ()):
+        return _invalid_refusal(
+            "each network must be a CIDR range such as 10.0.0.0/8, or the word unix"
+        )
     return None
 
 
-def _check_fields(fields: Fields) -> Refusal | None:
-    return _first(
+def _check_fields(fields: BackendFields) -> Refusal | None:
+    return _first_refusal(
         None if fields.ttl is None else _check_ttl(fields.ttl),
         None if fields.address is None else check_address(fields.address),
         None if fields.weight is None else _check_weight(fields.weight),
@@ -236,23 +252,26 @@ def _check_fields(fields: Fields) -> Refusal | None:
     )
 
 
-def _check_lasting(command: PatchBackend) -> Refusal | None:
-    lasts, fields = command.lasts, command.fields
-    if lasts is None:
+def _check_duration(command: PatchBackend) -> Refusal | None:
+    duration, fields = command.lasts, command.fields
+    if duration is None:
         return None
-    if type(lasts) not in (int, float) or not LASTS_MIN <= lasts <= LASTS_MAX:
-        return _invalid(
-            f"a temporary change must last from {LASTS_MIN} s to {LASTS_MAX // 86400} days"
+    if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:
+        return _invalid_refusal(
+
+                f"a temporary change must last from {OVERRIDE_MIN_S} s to "
+                f"{OVERRIDE_MAX_S // 86400} days"
+
         )
-    if set(to_plain(fields)) <= {*LASTING_FIELDS}:
+    if set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
         return None
-    return _invalid("only state, weight and backup can be changed temporarily")
+    return _invalid_refusal("only state, weight and backup can be changed temporarily")
 
 
 def _check_ttl(ttl: float) -> Refusal | None:
-    sound = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
-    if not sound:
-        return _invalid(
+    valid = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
+    if not valid:
+        return _invalid_refusal(
             f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease (the "
             "backend never expires)",
             "renew the backend's registration at intervals of one third of the ttl",
@@ -262,37 +281,39 @@ def _check_ttl(ttl: float) -> Refusal | None:
 
 def _check_weight(weight: int) -> Refusal | None:
     if type(weight) is not int or not 0 <= weight <= WEIGHT_MAX:  # `type` also rejects bool.
-        return _invalid(f"weight must be an integer from 0 to {WEIGHT_MAX}")
+        return _invalid_refusal(f"weight must be an integer from 0 to {WEIGHT_MAX}")
     return None
 
 
 def _check_labels(labels: Mapping[str, str | None]) -> Refusal | None:
     if len(labels) > LABELS_MAX:
-        return _invalid(f"a backend can have at most {LABELS_MAX} labels")
+        return _invalid_refusal(f"a backend can have at most {LABELS_MAX} labels")
     for name, value in labels.items():
-        if not is_name(name) or not is_text(value or "", LABEL_LENGTH_MAX):
-            return _invalid(
+        if not is_valid_name(name) or not is_valid_text(value or "", LABEL_LENGTH_MAX):
+            return _invalid_refusal(
                 f"a label must have a valid name and a string value of at most {LABEL_LENGTH_MAX} "
                 "characters"
             )
     return None
 
 
-def _check_edits(edits: tuple[tuple[str, Fields | None], ...]) -> Refusal | None:
+def _check_edits(edits: tuple[tuple[str, BackendFields | None], ...]) -> Refusal | None:
     if len(edits) > EDITS_MAX:
-        return Refusal(Code.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends")
+        return Refusal(
+            RefusalCode.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends"
+        )
     if len({key for key, _ in edits}) < len(edits):
-        return _invalid("a backend is listed twice")
+        return _invalid_refusal("a backend is listed twice")
     for key, fields in edits:
-        problem = _first(_check_key(key), None if fields is None else _check_fields(fields))
+        problem = _first_refusal(_check_key(key), None if fields is None else _check_fields(fields))
         if problem:
             return problem
     return None
 
 
-def _first(*problems: Refusal | None) -> Refusal | None:
+def _first_refusal(*problems: Refusal | None) -> Refusal | None:
     return next((problem for problem in problems if problem), None)
 
 
-def _invalid(detail: str, hint: str = "") -> Refusal:
-    return Refusal(Code.INVALID, detail, hint)
+def _invalid_refusal(detail: str, hint: str = "") -> Refusal:
+    return Refusal(RefusalCode.INVALID, detail, hint)

@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 from lb.model import State
-from lb.registry.serialize import to_plain
+from lb.registry.serialize import to_dict
 from lb.support.fast_dataclass import dataclass
 
 UPSTREAMS_MAX = 10_000
@@ -28,7 +28,7 @@ ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config
 # The highest feature level that this version supports. If you add something that an older version
 # cannot apply, increment this, list the feature here and set `Command.needs_level`.
 # Level 2: cache purges.
-LEVEL = 2
+FEATURE_LEVEL = 2
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 
@@ -40,7 +40,7 @@ class Source(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class By:
+class Actor:
     """The author of a write: the API token's name, the receiving member, the source and a note."""
 
     token: str = ""
@@ -50,10 +50,10 @@ class By:
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class ChangeStamp:
     """The last write to an item. `at` is the proposer's wall-clock time, in seconds."""
 
-    by: By
+    by: Actor
     revision: int
     at: float
 
@@ -76,7 +76,7 @@ class BackendEntry:
     """
 
     address: str
-    changed: Changed
+    changed: ChangeStamp
     name: str | None = None
     weight: int = 1
     state: State = State.ACTIVE
@@ -101,13 +101,13 @@ class BackendEntry:
         return self.changed.revision
 
     @property
-    def takes_traffic(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the backend may receive new requests, as counted by the removal guards."""
         return self.state is State.ACTIVE and self.weight > 0
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class FileBackend:
     """A backend as declared in a config file. It has no state, which operators set at runtime."""
 
     address: str
@@ -121,21 +121,21 @@ class Said:
         return self.name or self.address
 
 
-SaidList = tuple[Said, ...]
+FileBackendList = tuple[FileBackend, ...]
 
 
-def said_by_key(said: Iterable[Said]) -> dict[str, Said]:
+def backends_by_key(backends: Iterable[FileBackend]) -> dict[str, FileBackend]:
     """Index a file's backends by key. If a key is duplicated, the last entry wins."""
-    return {backend.key: backend for backend in said}
+    return {backend.key: backend for backend in backends}
 
 
-def digest_of(said: Mapping[str, Said]) -> str:
+def backends_digest(backends: Mapping[str, FileBackend]) -> str:
     """Return a digest of a backend list that does not depend on its order."""
-    return digest([to_plain(said[key]) for key in sorted(said)])
+    return digest([to_dict(backends[key]) for key in sorted(backends)])
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class AppliedConfig:
     """
     The last-applied config of one upstream: the backend list last applied by any instance.
 
@@ -147,20 +147,22 @@ class View:
         merged: Digests of up to `PAST_VIEWS_MAX` lists that were only partly applied.
     """
 
-    said: Annotated[Mapping[str, Said], "key"]
-    changed: Changed
+    said: Annotated[Mapping[str, FileBackend], "key"]
+    changed: ChangeStamp
     version: int = 0
     past: tuple[str, ...] = ()
     merged: tuple[str, ...] = ()
 
-    def moved(self, said: Mapping[str, Said], changed: Changed, version: int) -> View:
+    def with_backends(
+        self, backends: Mapping[str, FileBackend], changed: ChangeStamp, version: int
+    ) -> AppliedConfig:
         """Return the view with a new backend list, adding the current list to `past`."""
-        past = (*self.past, digest_of(self.said))[-PAST_VIEWS_MAX:]
-        return View(said, changed, max(self.version, version), past, self.merged)
+        past = (*self.past, backends_digest(self.said))[-PAST_VIEWS_MAX:]
+        return AppliedConfig(backends, changed, max(self.version, version), past, self.merged)
 
 
 @dataclass(frozen=True, slots=True)
-class Expired:
+class ExpiryRecord:
     """A record that `count` leases of `ttl` seconds expired. The guard counts it for one TTL."""
 
     at: float
@@ -178,12 +180,12 @@ class UpstreamEntry:
 
     revision: int
     backends: Annotated[Mapping[str, BackendEntry], "key"] = field(default_factory=dict)
-    view: View | None = None
-    expired: tuple[Expired, ...] = ()
+    view: AppliedConfig | None = None
+    expired: tuple[ExpiryRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Asker:
+class LockRequest:
     """
     A lock holder or waiter.
 
@@ -194,7 +196,7 @@ class Asker:
     owner: str
     ttl: float
     request: str
-    by: By
+    by: Actor
     wait: float = 0.0
 
 
@@ -207,10 +209,10 @@ class Lock:
     has a higher one.
     """
 
-    holder: Asker
+    holder: LockRequest
     token: int
     at: float
-    waiting: tuple[Asker, ...] = ()
+    waiting: tuple[LockRequest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +220,7 @@ class Split:
     """A runtime traffic split for a route, as (upstream, fraction) pairs that sum to 1."""
 
     shares: tuple[tuple[str, float], ...]
-    changed: Changed
+    changed: ChangeStamp
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +228,7 @@ class Block:
     """A block that rejects a client's requests until the wall-clock time `until`."""
 
     until: float
-    changed: Changed
+    changed: ChangeStamp
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,11 +261,11 @@ class Member:
     name: str
     address: str
     voter: bool
-    changed: Changed
+    changed: ChangeStamp
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class DeclaredBackends:
     """
     The backend lists that a config declares.
 
@@ -271,7 +273,7 @@ class Membership:
     `active_min` has the minimum active fraction of each upstream that sets one.
     """
 
-    upstreams: Mapping[str, SaidList | None]
+    upstreams: Mapping[str, FileBackendList | None]
     version: int = 0
     active_min: Mapping[str, float] = field(default_factory=dict)
 
@@ -279,25 +281,25 @@ class Membership:
         """Return a digest of the backend lists."""
         return digest(
             {
-                name: None if said is None else digest_of(said_by_key(said))
-                for name, said in self.upstreams.items()
+                name: None if backends is None else backends_digest(backends_by_key(backends))
+                for name, backends in self.upstreams.items()
             }
         )
 
 
-class Stage(StrEnum):
+class RolloutStage(StrEnum):
     """The stage of a rollout."""
 
     VOTING = "voting"
     UNCONFIRMED = "unconfirmed"  # Active, but rolled back unless confirmed in time.
-    IN_FORCE = "in-force"
+    ACTIVE = "in-force"
     ABORTED = "aborted"  # Never became active.
     REVERTED = "reverted"
     REPLACED = "replaced"  # Superseded by a later rollout.
-    RELEASED = "released"  # Each instance uses its own config file again.
+    DETACHED = "released"  # Each instance uses its own config file again.
 
 
-ACTIVE_STAGES = (Stage.UNCONFIRMED, Stage.IN_FORCE)
+ACTIVE_STAGES = (RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,14 +311,14 @@ class Vote:
 
 
 @dataclass(frozen=True, slots=True)
-class Undo:
+class RollbackData:
     """
     The rollback data of one upstream: its previous view and the previous backend entries.
 
     `said` is None if the upstream had no view before the rollout.
     """
 
-    said: SaidList | None
+    said: FileBackendList | None
     entries: tuple[BackendEntry, ...] = ()
 
 
@@ -338,19 +340,19 @@ class Rollout:
     """
 
     id: int
-    offered: Changed
-    stage: Stage
+    offered: ChangeStamp
+    stage: RolloutStage
     name: str
     config: str
     votes: Mapping[str, Vote | None]
     confirm_within: float = 0.0
     force: bool = False
     over: int = 0
-    since: Changed | None = None
-    ended: Changed | None = None
+    since: ChangeStamp | None = None
+    ended: ChangeStamp | None = None
     why: str = ""
-    says: Membership | None = None
-    undo: Mapping[str, Undo] = field(default_factory=dict)
+    says: DeclaredBackends | None = None
+    undo: Mapping[str, RollbackData] = field(default_factory=dict)
 
     @property
     def is_active(self) -> bool:
@@ -358,22 +360,22 @@ class Rollout:
         return self.stage in ACTIVE_STAGES
 
     @property
-    def awaited(self) -> list[str]:
+    def pending_voters(self) -> list[str]:
         """The names of the instances that have not voted yet."""
         return [name for name, vote in self.votes.items() if vote is None]
 
 
-def digest(plain: Any) -> str:
+def digest(value: Any) -> str:
     """Hash a JSON-compatible value. Avoids orjson, whose output may differ between versions."""
-    return digest_of_pieces([encode(plain)])
+    return digest_chunks([encode(value)])
 
 
 encode = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
-def digest_of_pieces(pieces: Iterable[str]) -> str:
+def digest_chunks(chunks: Iterable[str]) -> str:
     """Return the same result as `digest`, given the value's JSON text in chunks."""
     hashed = hashlib.sha256()
-    for piece in pieces:
-        hashed.update(piece.encode())
+    for chunk in chunks:
+        hashed.update(chunk.encode())
     return hashed.hexdigest()[:DIGEST_LENGTH]

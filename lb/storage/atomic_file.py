@@ -19,7 +19,7 @@ import orjson
 FILE_MODE = 0o600  # Owner only: the files may contain token names and notes.
 
 
-class UnsettledError(Exception):
+class NotDurableError(Exception):
     """A file was replaced, but not durably: a power failure may bring back the old one."""
 
 
@@ -39,20 +39,20 @@ class Disk:
 
         Raises:
             OSError: The old file is still in place.
-            UnsettledError: The new file is in place, but may not survive a power failure.
+            NotDurableError: The new file is in place, but may not survive a power failure.
         """
-        spare = spare_path(path)
+        temp = temp_path(path)
         try:
-            self.write(spare, data)
-            self.rename(spare, path)
+            self.write(temp, data)
+            self.rename(temp, path)
         except OSError:
             with contextlib.suppress(OSError):  # Report the original error instead.
-                self.remove(spare)
+                self.remove(temp)
             raise
         try:
             self.sync_directory(path.parent)
         except OSError as error:
-            raise UnsettledError(str(error)) from error
+            raise NotDurableError(str(error)) from error
 
     def remove(self, path: Path) -> None:
         """Delete a file if it exists."""
@@ -60,63 +60,63 @@ class Disk:
 
     def write(self, path: Path, data: bytes) -> None:
         """Write a file and fsync it."""
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
-        with open(descriptor, "wb", buffering=0) as file:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+        with open(fd, "wb", buffering=0) as file:
             rest = memoryview(data)
             while rest:
                 rest = rest[file.write(rest) :]
-            self.sync(descriptor)
+            self.sync(fd)
 
-    def sync(self, descriptor: int) -> None:
-        os.fsync(descriptor)
+    def sync(self, fd: int) -> None:
+        os.fsync(fd)
 
     def rename(self, source: Path, target: Path) -> None:
         os.replace(source, target)
 
     def sync_directory(self, path: Path) -> None:
         """Fsync a directory. A rename is not durable without this."""
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            self.sync(descriptor)
+            self.sync(fd)
         finally:
-            os.close(descriptor)
+            os.close(fd)
 
 
-def spare_path(path: Path) -> Path:
+def temp_path(path: Path) -> Path:
     """Return the temporary path to which a new version is written before the rename."""
     return path.with_name(path.name + ".new")
 
 
-class DamagedError(Exception):
+class CorruptFileError(Exception):
     """A sealed file is corrupt. The message describes the problem."""
 
 
-def seal(form: int, body: Any) -> bytes:
-    """Serialise `body` as JSON with a checksum and the format version `form`."""
+def encode_checksummed(version: int, body: Any) -> bytes:
+    """Serialise `body` as JSON with a checksum and the format version `version`."""
     data = orjson.dumps(body)
-    return b'{"format":%d,"crc":"%08x","body":%b}\n' % (form, _checksum(form, data), data)
+    return b'{"format":%d,"crc":"%08x","body":%b}\n' % (version, _checksum(version, data), data)
 
 
-def unseal(data: bytes) -> tuple[int, Any]:
-    """Return the (format version, body) of a sealed file. Raise `DamagedError` if corrupt."""
+def decode_checksummed(data: bytes) -> tuple[int, Any]:
+    """Return the (format version, body) of a sealed file. Raise `CorruptFileError` if corrupt."""
     if not data:
-        raise DamagedError("the file is empty")
-    parts = _SEALED.fullmatch(data)
+        raise CorruptFileError("the file is empty")
+    parts = _ENVELOPE.fullmatch(data)
     if parts is None:
-        ours = data.startswith(b'{"format":')
-        raise DamagedError(
+        has_prefix = data.startswith(b'{"format":')
+        raise CorruptFileError(
             "the file is truncated or has extra data"
-            if ours
+            if has_prefix
             else "the file was not written by Accord"
         )
-    form, checksum, body = int(parts[1]), int(parts[2], 16), parts[3]
-    if _checksum(form, body) != checksum:
-        raise DamagedError("checksum mismatch: the file was modified or is corrupt")
-    return form, orjson.loads(body)
+    version, checksum, body = int(parts[1]), int(parts[2], 16), parts[3]
+    if _checksum(version, body) != checksum:
+        raise CorruptFileError("checksum mismatch: the file was modified or is corrupt")
+    return version, orjson.loads(body)
 
 
-def _checksum(form: int, data: bytes) -> int:
-    return zlib.crc32(data, form)
+def _checksum(version: int, data: bytes) -> int:
+    return zlib.crc32(data, version)
 
 
-_SEALED = re.compile(rb'\{"format":([0-9]{1,9}),"crc":"([0-9a-f]{8})","body":(.*)\}\n', re.DOTALL)
+_ENVELOPE = re.compile(rb'\{"format":([0-9]{1,9}),"crc":"([0-9a-f]{8})","body":(.*)\}\n', re.DOTALL)

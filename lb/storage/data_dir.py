@@ -15,16 +15,22 @@ import time
 from pathlib import Path
 from types import TracebackType
 
-from lb.errors import StartError, reason_of
-from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+from lb.errors import StartError, error_reason
+from lb.storage.atomic_file import (
+    CorruptFileError,
+    Disk,
+    NotDurableError,
+    decode_checksummed,
+    encode_checksummed,
+)
 
 LOCK_FILE = "lock"
 NODE_FILE = "node.json"
 NODE_FORMAT = 1
-LOCK_WAIT = 5.0  # Seconds. A process that is being replaced releases the lock sooner.
-LOCK_RETRY = 0.05
+LOCK_TIMEOUT_S = 5.0  # Seconds. A process that is being replaced releases the lock sooner.
+LOCK_RETRY_S = 0.05
 DIRECTORY_MODE = 0o700
-OURS = (
+OWNED_PATTERNS = (
     "*.json",
     "*.toml",
     "raft",
@@ -38,14 +44,14 @@ HOLDER_BYTES_MAX = 32  # The lock file has two lines: the controller's and super
 class DataDirLock:
     """An exclusive lock on a data_dir, held until `release` or process exit."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
 
     def release(self) -> None:
         """Release the lock. Calling this again has no effect."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
     def __enter__(self) -> DataDirLock:
         return self
@@ -60,7 +66,7 @@ class DataDirLock:
 
 
 def lock_data_dir(
-    path: str | Path, wait: float = LOCK_WAIT, *, serving: bool = False
+    path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bool = False
 ) -> DataDirLock:
     """
     Create the directory if necessary and lock it, blocking for up to `wait` seconds.
@@ -72,64 +78,65 @@ def lock_data_dir(
         StartError: The directory is locked by another process or cannot be used.
     """
     directory = Path(path).absolute()
-    descriptor = _open_lock(directory, serving=serving)
+    fd = _open_lock(directory, serving=serving)
     deadline = time.monotonic() + wait
     while True:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() < deadline:
-                time.sleep(LOCK_RETRY)
+                time.sleep(LOCK_RETRY_S)
                 continue
-            label = os.pread(descriptor, HOLDER_BYTES_MAX, 0).decode(errors="replace")
+            label = os.pread(fd, HOLDER_BYTES_MAX, 0).decode(errors="replace")
             holder = label.partition("\n")[0]
-            os.close(descriptor)
+            os.close(fd)
             raise StartError(
                 f"data_dir {directory} is in use by process {holder or 'unknown'}",
                 "stop that process, or give this instance its own node.data_dir",
             ) from None
         except OSError as error:
-            os.close(descriptor)
-            raise _unusable(directory, error) from error
+            os.close(fd)
+            raise _unusable_dir_error(directory, error) from error
         break
     with contextlib.suppress(OSError):  # On a full disk, the lock works without the PIDs.
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n%d\n" % (os.getpid(), os.getppid()), 0)
-    return DataDirLock(descriptor)
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, b"%d\n%d\n" % (os.getpid(), os.getppid()), 0)
+    return DataDirLock(fd)
 
 
-def settle_name(data_dir: str | Path, wanted: str) -> tuple[str, str | None]:
+def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str | None]:
     """
-    Return the instance's name, and a warning if it differs from `wanted`.
+    Return the instance's name, and a warning if it differs from `configured`.
 
-    The first start stores `wanted` in the data_dir. After that the stored name takes precedence,
-    because the data in the directory belongs to that name.
+    The first start stores `configured` in the data_dir. After that the stored name takes
+    precedence, because the data in the directory belongs to that name.
     """
     disk = Disk()
     path = Path(data_dir) / NODE_FILE
     try:
-        kept = _kept_name(path, disk)
-        if kept is None:
-            disk.replace(path, seal(NODE_FORMAT, {"name": wanted}))
-            return wanted, None
-    except (OSError, UnsettledError) as error:
-        raise _unusable(Path(data_dir), error) from error
-    if kept == wanted:
-        return kept, None
-    return kept, (
-        f'this instance is named "{kept}" according to {path}, not "{wanted}": set node.name = '
-        f'"{kept}", or start with an empty data_dir'
+        stored = _read_stored_name(path, disk)
+        if stored is None:
+            disk.replace(path, encode_checksummed(NODE_FORMAT, {"name": configured}))
+            return configured, None
+    except (OSError, NotDurableError) as error:
+        raise _unusable_dir_error(Path(data_dir), error) from error
+    if stored == configured:
+        return stored, None
+    return stored, (
+        f'this instance is named "{stored}" according to {path}, not '
+        f'"{configured}": set node.name = '
+        f'"{stored}", or start with an empty data_dir'
     )
 
 
-def _kept_name(path: Path, disk: Disk) -> str | None:
+def _read_stored_name(path: Path, disk: Disk) -> str | None:
     data = disk.read(path)
     if data is None:
         return None
     try:
-        _, body = unseal(data)
+        _, body = decode_checksummed(data)
         return str(body["name"])
-    except (DamagedError, KeyError, TypeError) as error:
+    except (CorruptFileError, KeyError, TypeError) as error:
         raise StartError(
             f"cannot load {path}: {error}",
             "remove the file; the name is then taken from node.name",
@@ -140,27 +147,27 @@ def _open_lock(directory: Path, *, serving: bool) -> int:
     try:
         directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        descriptor = os.open(directory / LOCK_FILE, flags, 0o600)
+        fd = os.open(directory / LOCK_FILE, flags, 0o600)
     except OSError as error:
         if serving and error.errno == errno.EROFS:
             with contextlib.suppress(OSError):  # Report the original error instead.
                 return os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
-        raise _unusable(directory, error) from error
+        raise _unusable_dir_error(directory, error) from error
     if not os.access(directory, os.W_OK | os.X_OK):
-        os.close(descriptor)
-        raise StartError(f"data_dir {directory} is not writable", _CURE)
-    for name in (name for pattern in OURS for name in sorted(directory.glob(pattern))):
+        os.close(fd)
+        raise StartError(f"data_dir {directory} is not writable", _HINT)
+    for name in (name for pattern in OWNED_PATTERNS for name in sorted(directory.glob(pattern))):
         if not os.access(name, os.R_OK | os.W_OK | (os.X_OK if name.is_dir() else 0)):
-            os.close(descriptor)
+            os.close(fd)
             raise StartError(
                 f"{name} belongs to another user and is not writable",
                 f"run: chown -R {os.geteuid()} {directory}",
             )
-    return descriptor
+    return fd
 
 
-def _unusable(directory: Path, error: Exception) -> StartError:
-    return StartError(f"data_dir {directory} cannot be used: {reason_of(error)}", _CURE)
+def _unusable_dir_error(directory: Path, error: Exception) -> StartError:
+    return StartError(f"data_dir {directory} cannot be used: {error_reason(error)}", _HINT)
 
 
-_CURE = "set node.data_dir to a directory that this user can write to"
+_HINT = "set node.data_dir to a directory that this user can write to"

@@ -24,17 +24,17 @@ from collections.abc import Callable
 from typing import Final, Protocol, TypeVar
 
 from lb.storage.atomic_file import FILE_MODE
-from lb.support.linux import REFUSED
+from lb.support.linux import SYSCALL_DENIED_ERRNOS
 
 log = logging.getLogger(__name__)
 
 DIRECTORY_MODE = 0o700
-NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
-DESCRIPTOR_AGAIN_SECONDS: Final = 0.1
+FD_EXHAUSTED_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)
+FD_RETRY_S: Final = 0.1
 # Errors that mean fallocate is unavailable: it is blocked by a system call filter, or the file
 # system lacks it and libc (musl) does not emulate it.
-_NO_FALLOCATE: Final = REFUSED | {errno.EOPNOTSUPP}
-ZEROS_AT_ONCE: Final = 1 << 20
+_NO_FALLOCATE: Final = SYSCALL_DENIED_ERRNOS | {errno.EOPNOTSUPP}
+ZERO_FILL_BYTES: Final = 1 << 20
 
 T = TypeVar("T")
 
@@ -89,64 +89,64 @@ class FileSystem(Protocol):
 class RealFile:
     """A `File` backed by a file descriptor."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
 
     def pwrite(self, data: bytes, offset: int) -> None:
         rest = memoryview(data)
         while rest:  # Continue after a short write, which either completes it or raises the error.
-            written = os.pwrite(self._descriptor, rest, offset)
+            written = os.pwrite(self._fd, rest, offset)
             if not written:
                 raise OSError(errno.EIO, "a write to the disk stored no data")
             rest, offset = rest[written:], offset + written
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        os.fdatasync(self._fd)
 
     def preallocate(self, size: int) -> None:
         """Allocate disk space in advance, so that later writes cannot run out of it."""
         try:
-            os.posix_fallocate(self._descriptor, 0, size)
+            os.posix_fallocate(self._fd, 0, size)
         except OSError as error:
             if error.errno not in _NO_FALLOCATE:
                 raise
-            end = os.fstat(self._descriptor).st_size
+            end = os.fstat(self._fd).st_size
             while end < size:
-                end += os.pwrite(self._descriptor, bytes(min(size - end, ZEROS_AT_ONCE)), end)
+                end += os.pwrite(self._fd, bytes(min(size - end, ZERO_FILL_BYTES)), end)
 
     def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
 
-def _with_descriptor(take: Callable[[], T]) -> T:
+def _retry_on_fd_exhaustion(call: Callable[[], T]) -> T:
     """
-    Call `take`, retrying for as long as no file descriptor is available.
+    Call `call`, retrying for as long as no file descriptor is available.
 
     Descriptor exhaustion, for example during a connection flood, is not a disk failure. Reporting
     it as one would mark an intact log as unusable.
     """
-    told = False
+    logged = False
     while True:
         try:
-            return take()
+            return call()
         except OSError as error:
-            if error.errno not in NO_DESCRIPTOR:
+            if error.errno not in FD_EXHAUSTED_ERRNOS:
                 raise
-            if not told:
-                why = "raise LimitNOFILE in the systemd unit, or the fs.file-max sysctl"
+            if not logged:
+                hint = "raise LimitNOFILE in the systemd unit, or the fs.file-max sysctl"
                 log.error(
                     "the cluster log is waiting for a free file descriptor (%s): %s",
                     error.strerror,
-                    why,
+                    hint,
                 )
-            told = True
-        time.sleep(DESCRIPTOR_AGAIN_SECONDS)
+            logged = True
+        time.sleep(FD_RETRY_S)
 
 
 def _open(path: str, flags: int, mode: int = 0) -> int:
-    return _with_descriptor(lambda: os.open(path, flags | os.O_CLOEXEC, mode))
+    return _retry_on_fd_exhaustion(lambda: os.open(path, flags | os.O_CLOEXEC, mode))
 
 
 class RealFileSystem:
@@ -166,7 +166,7 @@ class RealFileSystem:
     def list_directory(self, path: str) -> list[str]:
         """Return the names sorted, so that behaviour does not depend on directory order."""
         try:
-            return sorted(_with_descriptor(lambda: os.listdir(path)))
+            return sorted(_retry_on_fd_exhaustion(lambda: os.listdir(path)))
         except FileNotFoundError:
             return []
 
@@ -181,18 +181,18 @@ class RealFileSystem:
         os.unlink(path)
 
     def sync_directory(self, path: str) -> None:
-        descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
+        fd = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(descriptor)
+            os.fsync(fd)
         finally:
-            os.close(descriptor)
+            os.close(fd)
 
     def lock(self, path: str) -> RealFile:
         """Take a non-blocking flock, which the kernel releases when the process exits."""
-        descriptor = _open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
+        fd = _open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
-            os.close(descriptor)
+            os.close(fd)
             raise
-        return RealFile(descriptor)
+        return RealFile(fd)

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from lb.errors import StartError
 from lb.raft.messages import ConfState, Entry, HardState, SnapMeta, Snapshot
 from lb.storage.filesystem import FileSystem
-from lb.storage.snapshot_file import decode_snapshot, snapshot_name, snapshot_position
-from lb.storage.wal import DamagedLog, Identity, Replay, Segment, read_segment
+from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name, snapshot_name
+from lb.storage.wal import CorruptLog, LogIdentity, Segment, WalReplay, read_segment
 
 LOG_DIRECTORY = "raft"  # Relative to the data_dir.
 SEGMENT_PREFIX = "wal-"
 BROKEN_SUFFIX = ".broken"
-UNFINISHED_SUFFIX = ".tmp"
-CONDEMNED_FILE = "condemned"  # Marks a failed fsync: readable data may not be durable.
+TEMP_SUFFIX = ".tmp"
+SYNC_FAILURE_FILE = "condemned"  # Marks a failed fsync: readable data may not be durable.
 RESERVE_FILE = "reserve"
 
 
@@ -29,10 +29,10 @@ class NoLogError(StartError):
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveredState:
     """The state that a member had when it stopped, and notes on its recovery."""
 
-    identity: Identity
+    identity: LogIdentity
     hard: HardState
     conf: ConfState  # as of the snapshot; later entries may change it
     snapshot: SnapMeta  # index 0 if there is no snapshot
@@ -44,69 +44,72 @@ class Recovered:
 
 
 @dataclass(slots=True)
-class FoundLog:
+class LogContents:
     """The validated contents of a log directory."""
 
     path: str
     segments: list[Segment]
-    recovered: Recovered
+    recovered: RecoveredState
     mark: SnapMeta  # The latest marked snapshot. `recovered` may use an older one.
 
 
-def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundLog:
+def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False) -> LogContents:
     """
     Read a member's log and its snapshot.
 
-    A log that is marked as condemned after a failed fsync is read only if `condemned` is true.
+    A log that is marked as condemned after a failed fsync is read only if `ignore_sync_failure` is
+    true.
 
     Raises:
         NoLogError: The directory has no log.
-        DamagedLog: Data that should be durable is missing or corrupt, or the log is condemned.
+        CorruptLog: Data that should be durable is missing or corrupt, or the log is condemned.
     """
     names = files.list_directory(path)
-    if not condemned:
-        _check_not_condemned(files, path, names)
+    if not ignore_sync_failure:
+        _check_no_sync_failure(files, path, names)
     segments = _read_segments(files, path, names)
     if not segments:
-        if left := [name for name in names if snapshot_position(name)]:
-            raise DamagedLog(
-                f"{path}/{left[-1]}",
+        if snapshots := [name for name in names if parse_snapshot_name(name)]:
+            raise CorruptLog(
+                f"{path}/{snapshots[-1]}",
                 0,
                 "found a snapshot of the cluster state, but the Raft log that belongs to it is "
                 "missing",
             )
         raise NoLogError(f"there is no Raft log in {path}")
-    replay = Replay()
+    replay = WalReplay()
     for segment in segments:
         for frame in segment.frames:
             try:
                 for record in frame.records:
-                    replay.take(record)
+                    replay.apply_record(record)
             except ValueError as error:
-                raise DamagedLog(segment.name, frame.offset, str(error)) from None
+                raise CorruptLog(segment.name, frame.offset, str(error)) from None
     last = segments[-1]
     try:
         hard, mark = replay.finish()
     except ValueError as error:
-        raise DamagedLog(last.name, last.end, str(error)) from None
+        raise CorruptLog(last.name, last.end, str(error)) from None
     notes = [
         f"{segment.name}: discarded an incomplete write at byte {segment.torn.offset}: "
-        f"{segment.torn.why}"
+        f"{segment.torn.reason}"
         for segment in segments
         if segment.torn
     ]
     snapshot = _choose_snapshot(files, path, segments[0].header.identity, mark, replay, notes)
-    recovered = _recovered(segments[0].header.identity, hard, mark, snapshot, replay, notes)
-    return FoundLog(path, segments, recovered, mark)
+    recovered = _build_recovered_state(
+        segments[0].header.identity, hard, mark, snapshot, replay, notes
+    )
+    return LogContents(path, segments, recovered, mark)
 
 
 def read_file(files: FileSystem, path: str) -> bytes:
-    """Read a file of the log. A missing file or an I/O error raises `DamagedLog`."""
+    """Read a file of the log. A missing file or an I/O error raises `CorruptLog`."""
     try:
         return files.read(path)
     except OSError as error:
         if error.errno in (errno.EIO, errno.ENOENT):
-            raise DamagedLog(
+            raise CorruptLog(
                 path, 0, f"cannot read the cluster's Raft log: {error.strerror}"
             ) from None
         raise StartError(
@@ -114,10 +117,10 @@ def read_file(files: FileSystem, path: str) -> bytes:
         ) from None
 
 
-def _check_not_condemned(files: FileSystem, path: str, names: list[str]) -> None:
-    if CONDEMNED_FILE in names:
-        file = f"{path}/{CONDEMNED_FILE}"
-        raise DamagedLog(file, 0, read_file(files, file).decode(errors="replace").strip())
+def _check_no_sync_failure(files: FileSystem, path: str, names: list[str]) -> None:
+    if SYNC_FAILURE_FILE in names:
+        file = f"{path}/{SYNC_FAILURE_FILE}"
+        raise CorruptLog(file, 0, read_file(files, file).decode(errors="replace").strip())
 
 
 def segment_files(names: list[str]) -> list[str]:
@@ -130,18 +133,18 @@ def _read_segments(files: FileSystem, path: str, names: list[str]) -> list[Segme
     segments: list[Segment] = []
     for name in known:
         file = f"{path}/{name}"
-        before = segments[-1] if segments else None
+        previous = segments[-1] if segments else None
         data = read_file(files, file)
-        segments.append(read_segment(file, data, before, last=name == known[-1]))
+        segments.append(read_segment(file, data, previous, last=name == known[-1]))
     return segments
 
 
 def _choose_snapshot(
     files: FileSystem,
     path: str,
-    identity: Identity,
+    identity: LogIdentity,
     mark: SnapMeta,
-    replay: Replay,
+    replay: WalReplay,
     notes: list[str],
 ) -> Snapshot | None:
     """Read the marked snapshot or, if it is corrupt, an older one that the log continues from."""
@@ -150,23 +153,23 @@ def _choose_snapshot(
     file = f"{path}/{snapshot_name(mark)}"
     try:
         return decode_snapshot(file, read_file(files, file), identity)
-    except DamagedLog as damage:
+    except CorruptLog as damage:
         for name in reversed(files.list_directory(path)):
-            position = snapshot_position(name)
-            if position is None or not _leads_on(replay, mark, position):
+            position = parse_snapshot_name(name)
+            if position is None or not _log_continues_from(replay, mark, position):
                 continue
             older = f"{path}/{name}"
             try:
                 snapshot = decode_snapshot(older, read_file(files, older), identity)
-            except DamagedLog as also:
-                notes.append(str(also))
+            except CorruptLog as error:
+                notes.append(str(error))
                 continue
             notes.append(f"{damage}; used {name} and the log after it to recover the cluster state")
             return snapshot
         raise
 
 
-def _leads_on(replay: Replay, mark: SnapMeta, position: tuple[int, int]) -> bool:
+def _log_continues_from(replay: WalReplay, mark: SnapMeta, position: tuple[int, int]) -> bool:
     """Whether the log has all entries from an older snapshot to the mark, with matching terms."""
     term, index = position
     if index >= mark.index or not replay.entries:
@@ -179,14 +182,14 @@ def _leads_on(replay: Replay, mark: SnapMeta, position: tuple[int, int]) -> bool
     return replay.entries[mark.index - first].term == mark.term
 
 
-def _recovered(
-    identity: Identity,
+def _build_recovered_state(
+    identity: LogIdentity,
     hard: HardState,
     mark: SnapMeta,
     snapshot: Snapshot | None,
-    replay: Replay,
+    replay: WalReplay,
     notes: list[str],
-) -> Recovered:
+) -> RecoveredState:
     meta = snapshot.meta if snapshot else mark
     entries = replay.entries
     base_index, base_term = meta.index, meta.term
@@ -197,7 +200,7 @@ def _recovered(
         entries = entries[1:]
         if base_index == 1:
             base_index, base_term, entries = 0, 0, replay.entries
-    return Recovered(
+    return RecoveredState(
         identity,
         hard,
         meta.conf,

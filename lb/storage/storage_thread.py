@@ -26,20 +26,20 @@ from queue import Empty, SimpleQueue
 from typing import NoReturn
 
 from lb.ipc.child import EXIT_DISK_FAILED
-from lb.raft.messages import Persist, Snapshot
-from lb.storage.log_store import DiskFullError, Storage, StorageFailedError
+from lb.raft.messages import PersistRequest, Snapshot
+from lb.storage.log_store import DiskFullError, LogStore, StorageFailedError
 
 log = logging.getLogger(__name__)
 
 QUEUED_MAX = 4096  # Queued writes. The core's own limits are lower, so exceeding this is a bug.
 SNAPSHOTS_QUEUED_MAX = 4
-GROUP_MAX = 512  # Writes per frame.
-GROUP_BYTES_MAX = 4 << 20
-TEND_EVERY = 1.0  # Seconds between checks for free space on a full disk.
-SILENT_SECONDS = 5.0  # A write that takes longer means that the disk is hung.
+BATCH_MAX = 512  # Writes per frame.
+BATCH_BYTES_MAX = 4 << 20
+SPACE_CHECK_INTERVAL_S = 1.0  # Seconds between checks for free space on a full disk.
+HUNG_AFTER_S = 5.0  # A write that takes longer means that the disk is hung.
 
 
-def end_process(error: BaseException) -> NoReturn:
+def exit_process(error: BaseException) -> NoReturn:
     """
     Exit immediately, so that this process cannot acknowledge anything else.
 
@@ -52,45 +52,49 @@ def end_process(error: BaseException) -> NoReturn:
 
 
 @dataclass(frozen=True, slots=True)
-class Synced:
+class SyncResult:
     """The writes that one sync made durable, and the time it took."""
 
-    persists: tuple[Persist, ...]
+    persists: tuple[PersistRequest, ...]
     seconds: float
 
 
-Work = Persist | Callable[[], None]
+Work = PersistRequest | Callable[[], None]
 
 
 class StorageThread:
-    """Connects an event loop to a `Storage`, and takes exclusive ownership of the latter."""
+    """Connects an event loop to a `LogStore`, and takes exclusive ownership of the latter."""
 
     def __init__(
         self,
-        storage: Storage,
+        storage: LogStore,
         call_soon: Callable[[Callable[[], None]], object],
-        on_synced: Callable[[Synced], None],
-        on_failed: Callable[[BaseException], None] = end_process,
+        on_synced: Callable[[SyncResult], None],
+        on_failed: Callable[[BaseException], None] = exit_process,
     ) -> None:
         self._storage = storage
         self._call_soon = call_soon  # The event loop's call_soon_threadsafe.
         self._on_synced = on_synced
         self._on_failed = on_failed  # Called in the failing thread, not on the event loop.
         self._queue: SimpleQueue[Work] = SimpleQueue()
-        self._left: deque[Work] = deque()  # Dequeued but not yet done; at most `QUEUED_MAX`.
+        self._backlog: deque[Work] = deque()  # Dequeued but not yet done; at most `QUEUED_MAX`.
         # None stops the thread.
         self._snapshots: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._closing = self._ended = False
-        self._began = math.inf  # Monotonic start time of the write in progress.
-        self.waits_for_room = False  # The disk is full and the reserve is used up.
-        self._told = ""  # The disk problem that was last logged.
-        self._writer = threading.Thread(target=self._guarded, args=(self._write,), name="storage")
-        self._copier = threading.Thread(target=self._guarded, args=(self._copy,), name="snapshots")
+        self._write_started_at = math.inf  # Monotonic start time of the write in progress.
+        self.waiting_for_space = False  # The disk is full and the reserve is used up.
+        self._logged_problem = ""  # The disk problem that was last logged.
+        self._writer = threading.Thread(
+            target=self._run_guarded, args=(self._write_loop,), name="storage"
+        )
+        self._snapshotter = threading.Thread(
+            target=self._run_guarded, args=(self._snapshot_loop,), name="snapshots"
+        )
 
     def start(self) -> None:
         """Start both threads. Any fork must happen before this call."""
         self._writer.start()
-        self._copier.start()
+        self._snapshotter.start()
 
     @property
     def full(self) -> bool:
@@ -98,22 +102,22 @@ class StorageThread:
         return self._storage.full
 
     @property
-    def silent(self) -> bool:
+    def is_hung(self) -> bool:
         """Whether a write is hung, which can last for hours on a network file system."""
-        return time.monotonic() > self._began + SILENT_SECONDS
+        return time.monotonic() > self._write_started_at + HUNG_AFTER_S
 
-    def watch(self) -> None:
+    def log_disk_state(self) -> None:
         """Log a message when the disk stops accepting writes, and when it recovers."""
-        why = f"has not responded for {SILENT_SECONDS:.0f} s" if self.silent else ""
-        why = "is full" if self.waits_for_room else why
-        if why == self._told:
+        problem = f"has not responded for {HUNG_AFTER_S:.0f} s" if self.is_hung else ""
+        problem = "is full" if self.waiting_for_space else problem
+        if problem == self._logged_problem:
             return
-        self._told = why
-        if why:
+        self._logged_problem = problem
+        if problem:
             log.error(
                 "the disk of node.data_dir %s: this instance cannot apply changes until the disk "
                 "recovers; traffic is still served with the last known backend list",
-                why,
+                problem,
             )
         else:
             log.warning("the disk of node.data_dir accepts writes again")
@@ -121,9 +125,9 @@ class StorageThread:
     @property
     def queued(self) -> int:
         """The number of queued writes."""
-        return self._queue.qsize() + len(self._left)
+        return self._queue.qsize() + len(self._backlog)
 
-    def submit(self, persist: Persist) -> None:
+    def submit(self, persist: PersistRequest) -> None:
         """Queue a write after all earlier ones. `on_synced` is called once it is durable."""
         self._check_open()
         self._enqueue(persist)
@@ -141,8 +145,8 @@ class StorageThread:
         """
 
         def work() -> None:
-            room = self._put_file(snapshot)
-            self._call_soon(lambda: done(room))
+            has_space = self._write_snapshot_file(snapshot)
+            self._call_soon(lambda: done(has_space))
 
         self._enqueue_snapshot(work)
 
@@ -155,16 +159,16 @@ class StorageThread:
         """
 
         def mark() -> None:
-            room = self._storage.has_room_for((), snapshot.meta)
-            if room:
+            has_space = self._storage.ensure_space_for((), snapshot.meta)
+            if has_space:
                 self._storage.mark_snapshot(snapshot.meta)
-            self._call_soon(lambda: done(room))
+            self._call_soon(lambda: done(has_space))
 
         def work() -> None:
-            self._enqueue(mark if self._put_file(snapshot) else last_resort)
+            self._enqueue(mark if self._write_snapshot_file(snapshot) else last_resort)
 
         def last_resort() -> None:  # Runs in the writer thread, which owns the reserve.
-            if self._storage.make_room_for(snapshot) and self._put_file(snapshot):
+            if self._storage.release_reserve_for(snapshot) and self._write_snapshot_file(snapshot):
                 mark()
             else:
                 self._call_soon(lambda: done(False))
@@ -179,8 +183,8 @@ class StorageThread:
         """
         self._closing = True
         self._snapshots.put(None)
-        self._copier.join()
-        self._queue.put(self._end)  # The last item, since the snapshot thread has exited.
+        self._snapshotter.join()
+        self._queue.put(self._stop_writer)  # The last item, since the snapshot thread has exited.
         self._writer.join()
         self._storage.close()
 
@@ -202,7 +206,7 @@ class StorageThread:
 
     # --- Background threads -------------------------------------------------------------------
 
-    def _guarded(self, run: Callable[[], None]) -> None:
+    def _run_guarded(self, run: Callable[[], None]) -> None:
         try:
             run()
         except StorageFailedError as error:
@@ -211,83 +215,85 @@ class StorageThread:
             self._on_failed(error)
             raise
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         while not self._ended:
-            work = self._next()
-            self._began = time.monotonic()
-            self._carry_out(work)
-            self._began = math.inf
+            work = self._next_batch()
+            self._write_started_at = time.monotonic()
+            self._execute(work)
+            self._write_started_at = math.inf
 
-    def _end(self) -> None:
+    def _stop_writer(self) -> None:
         self._ended = True
 
-    def _carry_out(self, work: tuple[Persist, ...] | Callable[[], None]) -> None:
+    def _execute(self, work: tuple[PersistRequest, ...] | Callable[[], None]) -> None:
         if callable(work):
             work()
-        elif work and self._finds_room(work):
+        elif work and self._wait_for_space(work):
             started = time.monotonic()
             self._storage.write(work)
-            self._tell(Synced(work, time.monotonic() - started))
-        self._storage.tend()
+            self._notify_synced(SyncResult(work, time.monotonic() - started))
+        self._storage.preallocate()
 
-    def _finds_room(self, work: tuple[Persist, ...]) -> bool:
+    def _wait_for_space(self, work: tuple[PersistRequest, ...]) -> bool:
         """
         Wait until the disk has space for these writes. Return False on shutdown.
 
         Queued work other than writes runs in the meantime, because snapshots and log compaction are
         what frees space.
         """
-        while not self._storage.has_room_for(work):
-            self._began, self.waits_for_room = math.inf, True
+        while not self._storage.ensure_space_for(work):
+            self._write_started_at, self.waiting_for_space = math.inf, True
             if self._ended:
                 return False
             with suppress(Empty):
                 # The call that ended this batch was put back, and it may be the one that frees
                 # space.
-                put_back = bool(self._left) and callable(self._left[0])
-                other = self._take() if put_back else self._queue.get(timeout=TEND_EVERY)
+                put_back = bool(self._backlog) and callable(self._backlog[0])
+                other = (
+                    self._dequeue() if put_back else self._queue.get(timeout=SPACE_CHECK_INTERVAL_S)
+                )
                 if callable(other):
                     other()
                 else:
-                    self._left.append(other)
-        self._began, self.waits_for_room = time.monotonic(), False
+                    self._backlog.append(other)
+        self._write_started_at, self.waiting_for_space = time.monotonic(), False
         return True
 
-    def _copy(self) -> None:
+    def _snapshot_loop(self) -> None:
         while (work := self._snapshots.get()) is not None:
             work()
 
-    def _next(self) -> tuple[Persist, ...] | Callable[[], None]:
+    def _next_batch(self) -> tuple[PersistRequest, ...] | Callable[[], None]:
         """Return a batch of writes, a single call, or an empty batch on timeout."""
         try:
-            work = self._take(timeout=TEND_EVERY if self._storage.full else None)
+            work = self._dequeue(timeout=SPACE_CHECK_INTERVAL_S if self._storage.full else None)
         except Empty:
             return ()
-        group: list[Persist] = []
+        batch: list[PersistRequest] = []
         size = 0
-        while isinstance(work, Persist):
+        while isinstance(work, PersistRequest):
             size += sum(len(entry.data) for entry in work.entries)
-            if group and size > GROUP_BYTES_MAX:
+            if batch and size > BATCH_BYTES_MAX:
                 break
-            group.append(work)
-            if len(group) == GROUP_MAX or not self.queued:
-                return tuple(group)
-            work = self._take()
-        if not group:
-            assert not isinstance(work, Persist), (
+            batch.append(work)
+            if len(batch) == BATCH_MAX or not self.queued:
+                return tuple(batch)
+            work = self._dequeue()
+        if not batch:
+            assert not isinstance(work, PersistRequest), (
                 "internal error: a Raft log write was left out of its batch"
             )
             return work
-        self._left.appendleft(work)
-        return tuple(group)
+        self._backlog.appendleft(work)
+        return tuple(batch)
 
-    def _take(self, timeout: float | None = None) -> Work:
-        return self._left.popleft() if self._left else self._queue.get(timeout=timeout)
+    def _dequeue(self, timeout: float | None = None) -> Work:
+        return self._backlog.popleft() if self._backlog else self._queue.get(timeout=timeout)
 
-    def _tell(self, synced: Synced) -> None:
+    def _notify_synced(self, synced: SyncResult) -> None:
         self._call_soon(lambda: self._on_synced(synced))
 
-    def _put_file(self, snapshot: Snapshot) -> bool:
+    def _write_snapshot_file(self, snapshot: Snapshot) -> bool:
         try:
             self._storage.put_snapshot(snapshot)
         except DiskFullError:

@@ -12,7 +12,7 @@ proves that the bad one was once durable.
 
 The reader therefore distinguishes two kinds of bad frame. A *torn tail* is an unacknowledged write
 interrupted by a power failure: the last frame of the last segment, with a sector missing. It can be
-truncated without loss. Anything else is corruption of acknowledged data and raises `DamagedLog`.
+truncated without loss. Anything else is corruption of acknowledged data and raises `CorruptLog`.
 The member must then not vote again, because it may have forgotten a vote.
 
 There is no CRC-32 fallback for machines without hardware CRC-32C. The checksum library has a pure
@@ -44,7 +44,7 @@ _SEGMENT = struct.Struct("<8sHH4xQ16sQQQQI")
 # written, reserved, seq, first index, format, flags
 _FRAME = struct.Struct("<IIIIIIQQBB6x")
 _CRC = struct.Struct("<I")
-FRAME_HEAD = _FRAME.size + _CRC.size  # Includes the header's own checksum.
+FRAME_HEADER_BYTES = _FRAME.size + _CRC.size  # Includes the header's own checksum.
 
 _HARD = struct.Struct("<BQQQ")  # 1, term, vote, commit
 _ENTRY = struct.Struct("<BQQBI")  # 2, index, term, kind, length; data follows
@@ -52,30 +52,30 @@ _MARK = struct.Struct("<BQQBHH")  # 3, index, term, restart, voters, learners; m
 _ZEROS = bytes(SECTOR)
 
 
-class DamagedLog(StartError):  # noqa: N818  # Names a finding, not a failed operation.
+class CorruptLog(StartError):  # noqa: N818  # Names a finding, not a failed operation.
     """Acknowledged data is missing or corrupt. The member must not vote under its old ID."""
 
-    def __init__(self, file: str, offset: int, why: str) -> None:
+    def __init__(self, file: str, offset: int, reason: str) -> None:
         super().__init__(
-            f"{file}, byte {offset}: {why}",
+            f"{file}, byte {offset}: {reason}",
             "this member's log is corrupt: remove raft/ from its data_dir and restart it to "
             "rejoin with a new member ID",
         )
         self.file = file
         self.offset = offset
-        self.why = why
+        self.reason = reason
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class LogIdentity:
     """The owner of a log: the cluster's random ID and the member's ID."""
 
-    group: bytes
+    cluster: bytes
     member: int
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class SnapshotMark:
     """
     A record that the snapshot `meta` now covers all entries up to its index.
 
@@ -86,11 +86,11 @@ class Mark:
     restart: bool
 
 
-Record = HardState | Entry | Mark
+Record = HardState | Entry | SnapshotMark
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class ChainLink:
     """A frame's sequence number and checksum, to which the next frame is chained."""
 
     seq: int
@@ -101,26 +101,26 @@ class Link:
 class SegmentHeader:
     """The contents of a segment's first sector."""
 
-    identity: Identity
+    identity: LogIdentity
     number: int  # consecutive, starting at 1
     size: int
     first_index: int  # the first entry it may hold, unless a later leader overwrote earlier ones
-    before: Link  # the last frame of the previous segment
+    previous: ChainLink  # the last frame of the previous segment
 
     def encode(self) -> bytes:
-        head = _SEGMENT.pack(
+        header = _SEGMENT.pack(
             SEGMENT_MAGIC,
             FORMAT,
             CRC32C,
             self.size,
-            self.identity.group,
+            self.identity.cluster,
             self.identity.member,
             self.number,
-            self.before.seq + 1,
+            self.previous.seq + 1,
             self.first_index,
-            self.before.crc,
+            self.previous.crc,
         )
-        return (head + _CRC.pack(checksum(head))).ljust(SECTOR, b"\0")
+        return (header + _CRC.pack(checksum(header))).ljust(SECTOR, b"\0")
 
     @property
     def salt(self) -> int:
@@ -140,12 +140,12 @@ class Frame:
 
 
 @dataclass(frozen=True, slots=True)
-class Torn:
+class TornWrite:
     """A write interrupted by a power failure. All data from `offset` onwards is invalid."""
 
     offset: int
     stop: int
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -156,14 +156,14 @@ class Segment:
     header: SegmentHeader
     frames: list[Frame] = field(default_factory=list)
     end: int = SECTOR  # The offset of the next frame.
-    torn: Torn | None = None
+    torn: TornWrite | None = None
 
     @property
-    def link(self) -> Link:
+    def link(self) -> ChainLink:
         """The link to which the next frame is chained."""
         if self.frames:
-            return Link(self.frames[-1].seq, self.frames[-1].crc)
-        return self.header.before
+            return ChainLink(self.frames[-1].seq, self.frames[-1].crc)
+        return self.header.previous
 
     @property
     def last_index(self) -> int:
@@ -182,7 +182,7 @@ def segment_name(number: int) -> str:
     return f"wal-{number:010d}"
 
 
-def padded(size: int) -> int:
+def round_up_to_sector(size: int) -> int:
     """Round `size` up to a multiple of the sector size."""
     return -(-size // SECTOR) * SECTOR
 
@@ -199,7 +199,7 @@ def encode_records(records: Iterable[Record]) -> bytes:
                 parts.append(_HARD.pack(1, term, vote, commit))
             case Entry(index=index, term=term, kind=kind, data=data):
                 parts += (_ENTRY.pack(2, index, term, kind, len(data)), data)
-            case Mark(meta=meta, restart=restart):
+            case SnapshotMark(meta=meta, restart=restart):
                 voters, learners = sorted(meta.conf.voters), sorted(meta.conf.learners)
                 counts = len(voters), len(learners)
                 parts.append(_MARK.pack(3, meta.index, meta.term, restart, *counts))
@@ -207,30 +207,32 @@ def encode_records(records: Iterable[Record]) -> bytes:
     return b"".join(parts)
 
 
-def encode_frame(salt: int, before: Link, records: Sequence[Record]) -> tuple[bytes, Link]:
-    """Encode the frame that follows `before`. Return its bytes and the link for the next one."""
+def encode_frame(
+    salt: int, previous: ChainLink, records: Sequence[Record]
+) -> tuple[bytes, ChainLink]:
+    """Encode the frame that follows `previous`. Return its bytes and the link for the next one."""
     body = encode_records(records)
     first = next((record.index for record in records if isinstance(record, Entry)), 0)
     length = len(body)
     # Pad with ones, so that a single flipped bit cannot make the last sector look unwritten.
-    body = body.ljust(padded(FRAME_HEAD + length) - FRAME_HEAD, b"\xff")
-    head = _FRAME.pack(
+    body = body.ljust(round_up_to_sector(FRAME_HEADER_BYTES + length) - FRAME_HEADER_BYTES, b"\xff")
+    header = _FRAME.pack(
         FRAME_MAGIC,
         length,
         checksum(body, salt),
-        before.crc,
-        _zero_sectors(b"\1" * FRAME_HEAD + body),
+        previous.crc,
+        _count_zero_sectors(b"\1" * FRAME_HEADER_BYTES + body),
         0,
-        before.seq + 1,
+        previous.seq + 1,
         first,
         FORMAT,
         0,
     )
-    crc = checksum(head, salt)
-    return head + _CRC.pack(crc) + body, Link(before.seq + 1, crc)
+    crc = checksum(header, salt)
+    return header + _CRC.pack(crc) + body, ChainLink(previous.seq + 1, crc)
 
 
-def _zero_sectors(data: bytes) -> int:
+def _count_zero_sectors(data: bytes) -> int:
     """Count the all-zero sectors, which are indistinguishable from unwritten ones."""
     if _ZEROS not in data:
         return 0
@@ -240,39 +242,39 @@ def _zero_sectors(data: bytes) -> int:
 # --- Reading ----------------------------------------------------------------------------------
 
 
-def read_segment(name: str, data: bytes, before: Segment | None, last: bool) -> Segment:
+def read_segment(name: str, data: bytes, previous: Segment | None, last: bool) -> Segment:
     """
-    Decode a segment, and check that it follows `before` if that is given.
+    Decode a segment, and check that it follows `previous` if that is given.
 
     Raises:
-        DamagedLog: The segment is corrupt. A torn tail is allowed only if `last` is true.
+        CorruptLog: The segment is corrupt. A torn tail is allowed only if `last` is true.
     """
-    segment = open_segment(name, data, before)
+    segment = open_segment(name, data, previous)
     read_frames(segment, data, last)
     return segment
 
 
-def open_segment(name: str, data: bytes, before: Segment | None) -> Segment:
+def open_segment(name: str, data: bytes, previous: Segment | None) -> Segment:
     """Decode and validate only the segment's header."""
     segment = Segment(name, _read_header(name, data))
-    if before is not None:
-        _check_follows(segment, before)
+    if previous is not None:
+        _check_segment_order(segment, previous)
     return segment
 
 
 def read_frames(segment: Segment, data: bytes, last: bool) -> None:
-    """Decode frames into `segment`. On `DamagedLog`, it keeps the frames before the damage."""
+    """Decode frames into `segment`. On `CorruptLog`, it keeps the frames before the damage."""
     salt = segment.header.salt
     while segment.end < segment.header.size:
         found = _read_frame(segment, data, salt)
         if found is None:
             break
-        if isinstance(found, Torn):
+        if isinstance(found, TornWrite):
             if not last:
-                raise DamagedLog(
+                raise CorruptLog(
                     segment.name,
                     found.offset,
-                    f"{found.why}, but later Raft log files exist, so stored changes were lost",
+                    f"{found.reason}, but later Raft log files exist, so stored changes were lost",
                 )
             segment.torn = found
             break
@@ -283,28 +285,35 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
 def _read_header(name: str, data: bytes) -> SegmentHeader:
     sector = data[:SECTOR]
     if len(sector) < SECTOR:
-        raise DamagedLog(name, len(sector), "the header of the Raft log file is truncated")
-    magic, form, kind, size, group, member, number, seq, first, crc = _SEGMENT.unpack_from(sector)
+        raise CorruptLog(name, len(sector), "the header of the Raft log file is truncated")
+    magic, version, kind, size, cluster, member, number, seq, first, crc = _SEGMENT.unpack_from(
+        sector
+    )
     if magic != SEGMENT_MAGIC:
-        raise DamagedLog(name, 0, "the file is not a Raft log file")
-    if form != FORMAT or kind != CRC32C:
-        raise DamagedLog(
+        raise CorruptLog(name, 0, "the file is not a Raft log file")
+    if version != FORMAT or kind != CRC32C:
+        raise CorruptLog(
             name,
             8,
-            f"the Raft log file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}",
+            (
+                f"the Raft log file has format {version}.{kind}, but this "
+                f"version reads {FORMAT}.{CRC32C}"
+            ),
         )
-    header = SegmentHeader(Identity(group, member), number, size, first, Link(seq - 1, crc))
+    header = SegmentHeader(
+        LogIdentity(cluster, member), number, size, first, ChainLink(seq - 1, crc)
+    )
     if seq == 0 or header.encode() != sector:
-        raise DamagedLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
+        raise CorruptLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
-        raise DamagedLog(
+        raise CorruptLog(
             name,
             0,
             "the Raft log file has the wrong name: the header identifies the file as segment "
             f"{number}",
         )
     if len(data) > size:
-        raise DamagedLog(
+        raise CorruptLog(
             name,
             size,
             f"the Raft log file is corrupt: it is larger than its original size of {size} bytes",
@@ -312,76 +321,78 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
     return header
 
 
-def _check_follows(segment: Segment, before: Segment) -> None:
+def _check_segment_order(segment: Segment, previous: Segment) -> None:
     header, name = segment.header, segment.name
-    if header.identity != before.header.identity:
-        raise DamagedLog(
+    if header.identity != previous.header.identity:
+        raise CorruptLog(
             name,
             0,
             "the Raft log file belongs to a different member or cluster than the previous file",
         )
-    if header.number != before.header.number + 1:
-        raise DamagedLog(name, 0, f"a Raft log file is missing: segment {before.header.number + 1}")
-    if header.before != before.link:
-        raise DamagedLog(
-            before.name,
-            before.end,
-            f"the Raft log files do not line up: this file ends with record {before.link.seq}, "
-            f"but {name} continues from record {header.before.seq}",
+    if header.number != previous.header.number + 1:
+        raise CorruptLog(
+            name, 0, f"a Raft log file is missing: segment {previous.header.number + 1}"
+        )
+    if header.previous != previous.link:
+        raise CorruptLog(
+            previous.name,
+            previous.end,
+            f"the Raft log files do not line up: this file ends with record {previous.link.seq}, "
+            f"but {name} continues from record {header.previous.seq}",
         )
 
 
-def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None:
+def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | TornWrite | None:
     """Decode the frame at `segment.end`. Return None if the rest of the segment is unused."""
-    offset, before = segment.end, segment.link
+    offset, previous = segment.end, segment.link
     sector = data[offset : offset + SECTOR]
     if not any(sector):
         rest = data[offset:]
         if rest.count(0) == len(rest):
             return None
-        return _torn(
+        return _confirm_torn_write(
             segment,
             data,
             salt,
             offset + SECTOR,
             "a log record was only partly written: the frame's first sector is missing",
         )
-    if len(sector) < FRAME_HEAD:
-        return Torn(offset, len(data), "the frame header is truncated")
-    head = _read_frame_head(sector, salt)
-    if head is None:
-        raise DamagedLog(
+    if len(sector) < FRAME_HEADER_BYTES:
+        return TornWrite(offset, len(data), "the frame header is truncated")
+    header = _read_frame_header(sector, salt)
+    if header is None:
+        raise CorruptLog(
             segment.name, offset, "a Raft log record is corrupt: frame header checksum mismatch"
         )
-    if (head.seq, head.before) != (before.seq + 1, before.crc):
-        raise DamagedLog(
+    if (header.seq, header.previous_crc) != (previous.seq + 1, previous.crc):
+        raise CorruptLog(
             segment.name,
             offset,
-            f"Raft log records are out of sequence: found frame {head.seq} where frame "
-            f"{before.seq + 1} was expected",
+            f"Raft log records are out of sequence: found frame {header.seq} where frame "
+            f"{previous.seq + 1} was expected",
         )
-    return _read_body(segment, data, salt, head)
+    return _read_body(segment, data, salt, header)
 
 
-def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Frame | Torn:
+def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -> Frame | TornWrite:
     """Decode the body of a frame whose header has been verified."""
     offset = segment.end
-    stop = offset + padded(FRAME_HEAD + head.length)
+    stop = offset + round_up_to_sector(FRAME_HEADER_BYTES + header.length)
     if stop > segment.header.size:
-        raise DamagedLog(
+        raise CorruptLog(
             segment.name,
             offset,
             "a stored record (frame) extends past the end of the Raft log file",
         )
     if stop > len(data):
-        return Torn(offset, len(data), "the frame is truncated")
-    body = data[offset + FRAME_HEAD : stop]
-    if checksum(body, salt) != head.body_crc:
-        if _zero_sectors(data[offset:stop]) <= head.zero_sectors:
-            raise DamagedLog(
+        return TornWrite(offset, len(data), "the frame is truncated")
+    body = data[offset + FRAME_HEADER_BYTES : stop]
+    if checksum(body, salt) != header.body_crc:
+        if _count_zero_sectors(data[offset:stop]) <= header.zero_sectors:
+            raise CorruptLog(
                 segment.name, offset, "a Raft log record is corrupt: frame checksum mismatch"
             )
-        return _torn(
+        return _confirm_torn_write(
             segment,
             data,
             salt,
@@ -389,46 +400,48 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
             "a log record was only partly written: a sector of the frame is missing",
         )
     try:
-        records = tuple(decode_records(body[: head.length]))
+        records = tuple(decode_records(body[: header.length]))
     except (ValueError, struct.error) as error:
-        raise DamagedLog(
+        raise CorruptLog(
             segment.name, offset, f"a fully written Raft log record has invalid contents: {error}"
         ) from None
-    return Frame(head.seq, offset, stop - offset, head.crc, records)
+    return Frame(header.seq, offset, stop - offset, header.crc, records)
 
 
-def _torn(segment: Segment, data: bytes, salt: int, stop: int, why: str) -> Torn:
-    """Report a torn frame, or raise `DamagedLog` if a later frame proves it was once durable."""
+def _confirm_torn_write(
+    segment: Segment, data: bytes, salt: int, stop: int, reason: str
+) -> TornWrite:
+    """Report a torn frame, or raise `CorruptLog` if a later frame proves it was once durable."""
     for at in range(stop, len(data), SECTOR):
-        head = _read_frame_head(data[at : at + SECTOR], salt)
-        if head is not None and head.seq > segment.link.seq:
-            raise DamagedLog(
+        header = _read_frame_header(data[at : at + SECTOR], salt)
+        if header is not None and header.seq > segment.link.seq:
+            raise CorruptLog(
                 segment.name,
                 segment.end,
-                f"{why}, but a later Raft log record (frame {head.seq}) follows, so stored "
+                f"{reason}, but a later Raft log record (frame {header.seq}) follows, so stored "
                 "changes were lost",
             )
-    return Torn(segment.end, stop, why)
+    return TornWrite(segment.end, stop, reason)
 
 
 @dataclass(frozen=True, slots=True)
-class _FrameHead:
+class _FrameHeader:
     length: int
     body_crc: int
-    before: int
+    previous_crc: int
     zero_sectors: int
     seq: int
     crc: int
 
 
-def _read_frame_head(sector: bytes, salt: int) -> _FrameHead | None:
-    if len(sector) < FRAME_HEAD:
+def _read_frame_header(sector: bytes, salt: int) -> _FrameHeader | None:
+    if len(sector) < FRAME_HEADER_BYTES:
         return None
-    magic, length, body_crc, before, zeros, _, seq, _, form, _ = _FRAME.unpack_from(sector)
+    magic, length, body_crc, previous, zeros, _, seq, _, version, _ = _FRAME.unpack_from(sector)
     (crc,) = _CRC.unpack_from(sector, _FRAME.size)
-    if magic != FRAME_MAGIC or form != FORMAT or checksum(sector[: _FRAME.size], salt) != crc:
+    if magic != FRAME_MAGIC or version != FORMAT or checksum(sector[: _FRAME.size], salt) != crc:
         return None
-    return _FrameHead(length, body_crc, before, zeros, seq, crc)
+    return _FrameHeader(length, body_crc, previous, zeros, seq, crc)
 
 
 def decode_records(body: bytes) -> Iterable[Record]:
@@ -455,7 +468,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             ids = struct.unpack_from(f"<{voters + learners}Q", body, at)
             at += 8 * len(ids)
             conf = ConfState(frozenset(ids[:voters]), frozenset(ids[voters:]))
-            yield Mark(SnapMeta(index, term, conf), bool(restart))
+            yield SnapshotMark(SnapMeta(index, term, conf), bool(restart))
         else:
             raise ValueError(f"the Raft log has an unknown record type {kind}")
 
@@ -463,7 +476,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
 # --- Replay -----------------------------------------------------------------------------------
 
 
-class Replay:
+class WalReplay:
     """Rebuilds a member's state from its records, which must be supplied in order."""
 
     def __init__(self) -> None:
@@ -471,12 +484,12 @@ class Replay:
         self.mark: SnapMeta | None = None
         self.entries: list[Entry] = []  # Contiguous; may start anywhere up to mark.index + 1.
 
-    def take(self, record: Record) -> None:
+    def apply_record(self, record: Record) -> None:
         """Apply one record. Raise ValueError if it is inconsistent with earlier records."""
         match record:
             case HardState():
-                self._take_hard(record)
-            case Mark(meta=meta, restart=restart):
+                self._apply_hard_state(record)
+            case SnapshotMark(meta=meta, restart=restart):
                 if self.mark is not None and meta.index < self.mark.index:
                     raise ValueError(
                         f"the Raft log is out of order: a snapshot at index {meta.index} follows"
@@ -486,16 +499,16 @@ class Replay:
                 if restart:
                     self.entries.clear()
             case Entry(index=index):
-                self._take_entry(record, index)
+                self._apply_entry(record, index)
 
-    def _take_hard(self, hard: HardState) -> None:
+    def _apply_hard_state(self, hard: HardState) -> None:
         if self.hard is not None and hard.term < self.hard.term:
             raise ValueError(
                 f"the Raft log is out of order: term {hard.term} follows term {self.hard.term}"
             )
         self.hard = hard
 
-    def _take_entry(self, entry: Entry, index: int) -> None:
+    def _apply_entry(self, entry: Entry, index: int) -> None:
         if self.entries:
             first = self.entries[0].index
             if index > first + len(self.entries):

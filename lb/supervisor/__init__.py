@@ -21,27 +21,27 @@ from collections.abc import Callable, Sequence
 
 import uvloop
 
-from lb.errors import OperatorError, StartError, reason_of
-from lb.ipc.build_id import BUILD
+from lb.errors import OperatorError, StartError, error_reason
+from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import Message
 from lb.ipc.child import (
-    FOR_THE_SUPERVISOR,
-    open_standard_ones,
-    refuse_optimised,
-    take_descriptors,
-    tell,
+    SUPERVISOR_SIGNALS,
+    ensure_std_streams,
+    raise_fd_limit,
+    report_error,
+    require_assertions,
 )
-from lb.supervisor.children import RUNNING, Child, silent_after_beat
-from lb.supervisor.controller import Control
+from lb.supervisor.children import RUNNING_PIDS, Child, find_hung_children
+from lb.supervisor.controller import ControllerManager
 from lb.supervisor.fork_server import ForkServer
-from lb.supervisor.reaper import take_orphans
-from lb.supervisor.shutdown import Stopping
-from lb.supervisor.state import Instance, Phase
-from lb.supervisor.systemd import ServiceManager, given_sockets, is_watched
-from lb.supervisor.upgrade_new import TakingOver
-from lb.supervisor.upgrade_old import Upgrading
-from lb.supervisor.workers import Workers
-from lb.support.linux import REFUSED
+from lb.supervisor.reaper import reap_orphans
+from lb.supervisor.shutdown import Shutdown
+from lb.supervisor.state import InstanceState, Phase
+from lb.supervisor.systemd import ServiceManager, activated_sockets, is_under_process_manager
+from lb.supervisor.upgrade_new import Takeover
+from lb.supervisor.upgrade_old import Upgrader
+from lb.supervisor.workers import WorkerManager
+from lb.support.linux import SYSCALL_DENIED_ERRNOS
 from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
@@ -51,193 +51,196 @@ class Supervisor:
     """Connects the supervisor's components. `main` runs for the lifetime of the instance."""
 
     def __init__(
-        self, config_path: str, fd: int | None, fork_server: ForkServer, *, stays: bool
+        self, config_path: str, fd: int | None, fork_server: ForkServer, *, stay_alive: bool
     ) -> None:
         loop = asyncio.get_running_loop()
-        instance = Instance(
-            config_path, loop.time(), loop, loop.create_future(), fork_server, stays=stays
+        instance = InstanceState(
+            config_path, loop.time(), loop, loop.create_future(), fork_server, stay_alive=stay_alive
         )
         instance.managed = bool(os.environ.get("NOTIFY_SOCKET"))
         self._instance = instance
-        self._workers = Workers(instance, self)
-        self._control = Control(instance, self._workers, self)
-        self._stopping = Stopping(instance, self._workers, self)
+        self._workers = WorkerManager(instance, self)
+        self._control = ControllerManager(instance, self._workers, self)
+        self._shutdown = Shutdown(instance, self._workers, self)
         self._service = ServiceManager(os.environ, loop)
-        self._upgrading = Upgrading(instance, self._control, self._stopping, self._service)
-        self._before_ready = {"the controller", "all workers"}
-        self._taking: TakingOver | None = None
+        self._upgrader = Upgrader(instance, self._control, self._shutdown, self._service)
+        self._not_ready = {"the controller", "all workers"}
+        self._takeover: Takeover | None = None
         if fd is not None:
-            parts = (self._workers, self._control, self._stopping, self._upgrading)
-            self._taking = TakingOver(fd, instance, *parts)
+            parts = (self._workers, self._control, self._shutdown, self._upgrader)
+            self._takeover = Takeover(fd, instance, *parts)
 
-    async def main(self, given: list[tuple[str, socket.socket]]) -> int:
+    async def main(self, activated: list[tuple[str, socket.socket]]) -> int:
         """
         Run until stopped or until startup fails, and return the exit status.
 
-        `given` holds the named sockets from socket activation.
+        `activated` holds the named sockets from socket activation.
         """
-        self._take_signals()
-        for name, sock in given:
+        self._install_signal_handlers()
+        for name, sock in activated:
             log.info("received a socket from the service manager: %s, %s", name, sock.getsockname())
-            self._instance.sockets.given.append(sock)
-        if self._taking is None:
+            self._instance.sockets.activated.append(sock)
+        if self._takeover is None:
             self._control.start()
-        take_orphans(self._instance.loop, RUNNING)
+        reap_orphans(self._instance.loop, RUNNING_PIDS)
         try:
             return await self._instance.exit
         finally:
             # From here on, a signal could only corrupt our exit status.
-            signal.pthread_sigmask(signal.SIG_BLOCK, FOR_THE_SUPERVISOR)
+            signal.pthread_sigmask(signal.SIG_BLOCK, SUPERVISOR_SIGNALS)
             self._instance.sockets.close()
             self._instance.fork_server.close()
 
     # Signals
 
-    def _take_signals(self) -> None:
-        for number, action in {
+    def _install_signal_handlers(self) -> None:
+        for signum, action in {
             signal.SIGHUP: self._reload,
             signal.SIGTERM: self._stop,
             signal.SIGINT: self._stop,
             signal.SIGQUIT: self._stop_now,
-            signal.SIGUSR1: self._reopen,
+            signal.SIGUSR1: self._reopen_logs,
             signal.SIGUSR2: self._upgrade,
         }.items():
-            self._instance.loop.add_signal_handler(number, self._signalled, action)
+            self._instance.loop.add_signal_handler(signum, self._on_signal, action)
         # In an upgrade, the old supervisor starts us with these signals blocked, because they would
         # have killed us before the handlers were installed.
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_SUPERVISOR)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)
 
-    def _signalled(self, action: Callable[[], None]) -> None:
+    def _on_signal(self, action: Callable[[], None]) -> None:
         """Run a signal's action, unless the instance still belongs to the old supervisor."""
-        if not self._instance.sockets.theirs or self._upgrading.done:
+        if not self._instance.sockets.foreign_owned or self._upgrader.is_done:
             action()
 
     def _reload(self) -> None:
-        if self._upgrading.done:
-            self._upgrading.pass_on("reload")
+        if self._upgrader.is_done:
+            self._upgrader.forward_signal("reload")
         else:
             self._control.reload()
 
     def _stop(self) -> None:
-        if self._taking is not None and self._taking.is_same_stop(passed_on=False):
+        if self._takeover is not None and self._takeover.is_duplicate_stop(forwarded=False):
             return
-        if self._upgrading.done:
-            self._upgrading.pass_on("stop")
+        if self._upgrader.is_done:
+            self._upgrader.forward_signal("stop")
         else:
-            self._stopping.asked()
+            self._shutdown.on_stop_signal()
 
     def _stop_now(self) -> None:
-        if self._upgrading.done:
-            self._upgrading.pass_on("quit")
-        self._stopping.stop_now()
+        if self._upgrader.is_done:
+            self._upgrader.forward_signal("quit")
+        self._shutdown.stop_now()
 
-    def _reopen(self) -> None:
+    def _reopen_logs(self) -> None:
         self._instance.reopen_logs()
-        if self._upgrading.done:
-            self._upgrading.pass_on("reopen")
+        if self._upgrader.is_done:
+            self._upgrader.forward_signal("reopen")
 
     def _upgrade(self) -> None:
-        if self._upgrading.done:
-            self._upgrading.pass_on_upgrade()
+        if self._upgrader.is_done:
+            self._upgrader.forward_upgrade_signal()
         else:
-            self._upgrading.start("requested by SIGUSR2")
+            self._upgrader.start("requested by SIGUSR2")
 
     # Callbacks from the components
 
-    def tell_workers(self) -> None:
+    def report_workers(self) -> None:
         """Send the worker list to the controller, and report progress to the old supervisor."""
-        self._control.tell_workers()
-        if self._taking is not None:
-            self._taking.look()
+        self._control.send_worker_states()
+        if self._takeover is not None:
+            self._takeover.report_if_serving()
 
-    def worker_gone(self) -> None:
+    def on_worker_exit(self) -> None:
         """Continue a shutdown after a worker has exited."""
-        self._stopping.go_on()
+        self._shutdown.advance()
 
-    def controller_gone(self) -> None:
+    def on_controller_exit(self) -> None:
         """Continue a shutdown after the controller has exited."""
-        self._stopping.go_on()
+        self._shutdown.advance()
 
-    def stop_begins(self, seconds: float) -> None:
+    def on_shutdown_start(self, seconds: float) -> None:
         """Tell the service manager how long shutdown may take, and cancel any upgrade."""
-        self._service.stopping(seconds)
-        self._upgrading.cancel()
+        self._service.notify_stopping(seconds)
+        self._upgrader.cancel()
 
-    def last_gone(self) -> None:
+    def on_last_child_exit(self) -> None:
         """Exit after the last child, or leave that decision to a completed upgrade."""
-        if self._upgrading.done:
-            self._upgrading.ended()
+        if self._upgrader.is_done:
+            self._upgrader.on_drained()
         else:
-            self._instance.finish(0)
+            self._instance.set_exit_status(0)
 
-    def upgrade_asked(self, number: int) -> None:
-        """Start an upgrade for admin API request `number`."""
-        self._upgrading.asked(number)
+    def on_upgrade_request(self, request_id: int) -> None:
+        """Start an upgrade for admin API request `request_id`."""
+        self._upgrader.on_request(request_id)
 
-    def controller_up(self) -> None:
+    def on_controller_ready(self) -> None:
         """Record that the controller is ready, and notify the old supervisor if there is one."""
-        if self._taking is not None:
-            self._taking.controller_up()
-        self._part_ready("the controller")
+        if self._takeover is not None:
+            self._takeover.on_controller_ready()
+        self._on_component_ready("the controller")
 
-    def all_serve(self) -> None:
+    def on_workers_ready(self) -> None:
         """Record that all workers are serving."""
-        self._part_ready("all workers")
+        self._on_component_ready("all workers")
 
-    def _part_ready(self, who: str) -> None:
-        if who in self._before_ready:
-            self._before_ready.remove(who)
-            if not self._before_ready:
+    def _on_component_ready(self, component: str) -> None:
+        if component in self._not_ready:
+            self._not_ready.remove(component)
+            if not self._not_ready:
                 self._instance.fork_server.close()
-                self._service.ready(self._workers.in_words())
-                for where in self._instance.sockets.unused():
+                self._service.notify_ready(self._workers.format_status())
+                for address in self._instance.sockets.unused_activated():
                     log.warning(
-                        "socket %s from the service manager matches no address in the config", where
+                        "socket %s from the service manager matches no address in the config",
+                        address,
                     )
 
-    def reloading(self) -> None:
+    def on_reload_start(self) -> None:
         """Notify the service manager that a reload has started."""
-        self._service.reloading()
+        self._service.notify_reloading()
 
-    def reloaded(self, error: str) -> None:
+    def on_reload_end(self, error: str) -> None:
         """Notify the service manager that a reload ended. We are ready even if it failed."""
-        words = self._workers.in_words()
-        self._service.ready(f"{words}; the last reload failed: {error}" if error else words)
+        status = self._workers.format_status()
+        self._service.notify_ready(
+            f"{status}; the last reload failed: {error}" if error else status
+        )
 
-    def failed_to_take_over(self, why: str) -> None:
+    def on_takeover_failure(self, reason: str) -> None:
         """Abandon an upgrade in progress, leaving the instance to the old supervisor."""
-        if self._taking is not None:
-            self._taking.fail(why)
+        if self._takeover is not None:
+            self._takeover.fail(reason)
 
-    def changed(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+    def forward_change(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
         """Forward a state change to the new supervisor during an upgrade."""
-        self._upgrading.changed(kind, fds, **fields)
+        self._upgrader.forward_change(kind, fds, **fields)
 
-    def stop_asked(self, drain: float | None) -> None:
+    def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
-        self._stopping.stop(drain)
+        self._shutdown.stop(drain)
 
-    def on_beat(self, child: Child, message: Message) -> None:
+    def on_heartbeat(self, child: Child, message: Message) -> None:
         """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
         instance = self._instance
         now = instance.loop.time()
-        hanging = silent_after_beat(instance.children(), child, now)
+        hung = find_hung_children(instance.children(), child, now)
         # This also applies during shutdown: a hung child would use up the whole drain timeout.
         if instance.phase in (Phase.SERVING, Phase.GRACE, Phase.DRAINING):
-            for other in hanging:
+            for other in hung:
                 log.error("%s (pid %d) is unresponsive: replacing it", other.name, other.pid)
-                other.beat_at = now  # The kernel may take a while to kill it.
+                other.heartbeat_at = now  # The kernel may take a while to kill it.
                 other.kill()
         if message["asked"]:
-            instance.asked_at = now
+            instance.probed_at = now
 
-    def refused(self, child: Child, message: Message) -> bool:
+    def reject_other_build(self, child: Child, message: Message) -> bool:
         """
         Kill a child from a different build, which may be incompatible, and return True if so.
 
         If that leaves no serving worker, upgrade the whole instance to the installed build.
         """
-        if message["build"] == BUILD:
+        if message["build"] == BUILD_ID:
             return False
         log.error(
             "%s is build %s, but the supervisor is build %s: the process was rejected because the "
@@ -245,49 +248,49 @@ class Supervisor:
             "-USR2 %d",
             child.name,
             message["build"],
-            BUILD,
+            BUILD_ID,
             os.getpid(),
         )
         child.kill()
-        if not any(worker.serving for worker in self._instance.workers()):
-            self._upgrading.start(
+        if not any(worker.is_serving for worker in self._instance.workers()):
+            self._upgrader.start(
                 "no worker is serving, and the running build is no longer installed"
             )
         return True
 
 
-def run(config_path: str, fd: int | None = None, *, stays: bool = False) -> int:
+def run(config_path: str, fd: int | None = None, *, stay_alive: bool = False) -> int:
     """
     Supervise one instance until it stops, and return the exit status of `lb run`.
 
     Args:
         fd: In an upgrade, the channel to the old supervisor.
-        stays: After an upgrade, keep this process alive until its successor exits, because the
+        stay_alive: After an upgrade, keep this process alive until its successor exits, because the
             parent would take our exit for the end of the instance.
     """
-    stays = stays or os.getpid() == 1 or (sys.stdin is not None and sys.stdin.isatty())
-    stays = stays or is_watched(os.environ)
+    stay_alive = stay_alive or os.getpid() == 1 or (sys.stdin is not None and sys.stdin.isatty())
+    stay_alive = stay_alive or is_under_process_manager(os.environ)
 
     async def main() -> int:
-        supervisor = Supervisor(config_path, fd, fork_server, stays=stays)
-        return await supervisor.main(given_sockets(os.environ))
+        supervisor = Supervisor(config_path, fd, fork_server, stay_alive=stay_alive)
+        return await supervisor.main(activated_sockets(os.environ))
 
     try:
-        refuse_optimised()
-        open_standard_ones()
-        take_descriptors()
+        require_assertions()
+        ensure_std_streams()
+        raise_fd_limit()
         fork_server = ForkServer()
         daemon_log.start("supervisor")
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(main())
     except OperatorError as error:
-        return tell(error)
+        return report_error(error)
     except OSError as error:
-        if error.errno not in REFUSED:
+        if error.errno not in SYSCALL_DENIED_ERRNOS:
             raise
-        return tell(
+        return report_error(
             StartError(
-                f"the system denied a required system call: {reason_of(error)}",
+                f"the system denied a required system call: {error_reason(error)}",
                 "check SystemCallFilter in the systemd unit, or the container's seccomp profile",
             )
         )

@@ -27,18 +27,18 @@ IMPORTED_LAST = (
 )
 
 
-def write_missing(wanted: Iterable[tuple[str, str]] = IMPORTED_LAST) -> None:
+def write_missing_pyc(targets: Iterable[tuple[str, str]] = IMPORTED_LAST) -> None:
     """Write any missing .pyc files, without importing or running the modules."""
     if sys.dont_write_bytecode:
         return
-    for package, pattern in wanted:
+    for package, pattern in targets:
         spec = find_spec(package)
         if spec is None or spec.origin is None:
             continue
-        folder = Path(spec.origin).parent
-        if not os.access(folder, os.W_OK):
+        directory = Path(spec.origin).parent
+        if not os.access(directory, os.W_OK):
             continue
-        for path in map(str, folder.glob(pattern)):
+        for path in map(str, directory.glob(pattern)):
             if not os.path.exists(cache_from_source(path)):
                 with suppress(OSError, SyntaxError):  # The import will report it.
                     SourceFileLoader(package, path).get_code(package)

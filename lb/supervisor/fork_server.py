@@ -25,18 +25,24 @@ from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
-from lb.ipc.forked import Forked
+from lb.ipc.forked import ForkedProcess
 from lb.supervisor import bytecode
-from lb.supervisor.children import RUNNING, Process, environment, program, signals_held_back
-from lb.support.linux import adopt_orphans, keep_descriptors, limit_arenas, show_as
+from lb.supervisor.children import (
+    RUNNING_PIDS,
+    Process,
+    block_signals,
+    child_environment,
+    spawn_module,
+)
+from lb.support.linux import close_fds_except, limit_malloc_arenas, set_process_title, set_subreaper
 
 WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
-SHARED = (
+PRELOAD_MODULES = (
     "lb.ipc.config_snapshot",
     "lb.plugin.loader",
 )  # These import most of the controller's needs too.
-PATIENCE = 30.0  # seconds for one fork, including a preceding import
-WORDS_BYTES_MAX = 64 * 1024
+FORK_TIMEOUT_S = 30.0  # seconds for one fork, including a preceding import
+REQUEST_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 
 
@@ -44,40 +50,40 @@ class ForkServer:
     """The supervisor's handle on the fork server. Create it before starting any thread."""
 
     def __init__(self) -> None:
-        self._way, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._way.settimeout(PATIENCE)
+        self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._sock.settimeout(FORK_TIMEOUT_S)
         self._pid = 0
-        with signals_held_back(), theirs, suppress(OSError):  # If fork fails, children use exec.
-            adopt_orphans(True)
+        with block_signals(), theirs, suppress(OSError):  # If fork fails, children use exec.
+            set_subreaper(True)
             gc.freeze()  # A garbage collection in either process would dirty the shared pages.
             self._pid = os.fork()
             if self._pid == 0:
-                _run_and_end(lambda: _serve(theirs))
-            RUNNING.add(self._pid)
+                _run_and_exit(lambda: _serve(theirs))
+            RUNNING_PIDS.add(self._pid)
         if not self._pid:
-            self._way.close()
+            self._sock.close()
 
-    def start(self, words: list[str], fd: int) -> Process:
+    def start(self, args: list[str], fd: int) -> Process:
         """Start a child that inherits `fd`: by fork if possible, otherwise by exec."""
         if self._pid:
             with suppress(OSError, ValueError):  # An empty reply raises ValueError.
-                socket.send_fds(self._way, [json.dumps([words, fd]).encode()], [fd])
-                return Forked(int(self._way.recv(WORDS_BYTES_MAX)))
+                socket.send_fds(self._sock, [json.dumps([args, fd]).encode()], [fd])
+                return ForkedProcess(int(self._sock.recv(REQUEST_BYTES_MAX)))
             self.close()
-        return program(words, fd)
+        return spawn_module(args, fd)
 
     def close(self) -> None:
         """Stop the fork server, once all children are ready."""
         if self._pid:
-            self._way.close()
+            self._sock.close()
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
-            RUNNING.discard(self._pid)
+            RUNNING_PIDS.discard(self._pid)
             self._pid = 0
-            adopt_orphans(False)
+            set_subreaper(False)
 
 
-def _run_and_end(work: Callable[[], int]) -> NoReturn:
+def _run_and_exit(work: Callable[[], int]) -> NoReturn:
     """Run `work` in a forked process and exit, never returning into the parent's call stack."""
     status = 1
     try:
@@ -96,74 +102,74 @@ def _run_and_end(work: Callable[[], int]) -> NoReturn:
         os._exit(status)
 
 
-def _serve(way: socket.socket) -> int:
+def _serve(sock: socket.socket) -> int:
     """Serve fork requests until the supervisor closes the socket or exits."""
     atexit._clear()  # These handlers belong to `lb run`.
-    keep_descriptors(STDIN, STDOUT, STDERR, way.fileno())
+    close_fds_except(STDIN, STDOUT, STDERR, sock.fileno())
     os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
-    _take_environment()
-    show_as([Path(sys.executable).name, "-m", __name__])
+    _apply_environment()
+    set_process_title([Path(sys.executable).name, "-m", __name__])
     gc.disable()  # Imports create no garbage.
-    for name in SHARED:
+    for name in PRELOAD_MODULES:
         import_module(name)
-    while data := (received := socket.recv_fds(way, WORDS_BYTES_MAX, 1))[0]:
-        words, number = json.loads(data)
-        if words[0] == WORKER:
+    while data := (received := socket.recv_fds(sock, REQUEST_BYTES_MAX, 1))[0]:
+        args, target_fd = json.loads(data)
+        if args[0] == WORKER:
             import_module(WORKER)
         (fd,) = received[1]
-        way.send(_fork_for_the_supervisor(partial(_become, words, fd, number)))
+        sock.send(_double_fork(partial(_run_module, args, fd, target_fd)))
         os.close(fd)
         import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
-        if words[0] != WORKER:
-            bytecode.write_missing()
+        if args[0] != WORKER:
+            bytecode.write_missing_pyc()
     return 0
 
 
-def _take_environment() -> None:
-    """Apply the settings from `environment` that would normally be read at process start."""
-    os.environ.update(environment())
-    limit_arenas(int(os.environ["MALLOC_ARENA_MAX"]))
+def _apply_environment() -> None:
+    """Apply the settings from `child_environment` that would normally be read at process start."""
+    os.environ.update(child_environment())
+    limit_malloc_arenas(int(os.environ["MALLOC_ARENA_MAX"]))
     if not sys.flags.safe_path:
         del sys.path[0]  # the script's directory or the working directory
-    for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep):
-        if folder and folder not in sys.path:
-            sys.path.insert(0, folder)
+    for directory in os.environ.get("PYTHONPATH", "").split(os.pathsep):
+        if directory and directory not in sys.path:
+            sys.path.insert(0, directory)
 
 
-def _fork_for_the_supervisor(work: Callable[[], int]) -> bytes:
+def _double_fork(work: Callable[[], int]) -> bytes:
     """
     Double-fork a child, so that it is reparented to the supervisor (a subreaper).
 
     Return its PID as ASCII digits, or b"" if a fork failed.
     """
-    told, tell = os.pipe()
+    read_fd, write_fd = os.pipe()
     with suppress(OSError):
         parent = os.fork()
         if parent == 0:
             with suppress(OSError):
                 pid = os.fork()
                 if pid == 0:
-                    _run_and_end(work)
-                os.write(tell, b"%d" % pid)
+                    _run_and_exit(work)
+                os.write(write_fd, b"%d" % pid)
             os._exit(0)
         os.waitpid(parent, 0)
-    os.close(tell)
-    said = os.read(told, WORDS_BYTES_MAX)
-    os.close(told)
-    return said
+    os.close(write_fd)
+    pid_text = os.read(read_fd, REQUEST_BYTES_MAX)
+    os.close(read_fd)
+    return pid_text
 
 
-def _become(words: list[str], fd: int, number: int) -> int:
-    """Run `words` as `python -m` would, with `fd` moved to the descriptor `number`."""
-    keep_descriptors(STDIN, STDOUT, STDERR, fd)
-    if fd != number:
-        os.dup2(fd, number)
+def _run_module(args: list[str], fd: int, target_fd: int) -> int:
+    """Run `args` as `python -m` would, with `fd` moved to the descriptor `target_fd`."""
+    close_fds_except(STDIN, STDOUT, STDERR, fd)
+    if fd != target_fd:
+        os.dup2(fd, target_fd)
         os.close(fd)
-    sys.argv = words
-    show_as([Path(sys.executable).name, "-m", *words])
-    module = import_module(words[0])
+    sys.argv = args
+    set_process_title([Path(sys.executable).name, "-m", *args])
+    module = import_module(args[0])
     if hasattr(module, "__path__"):
-        module = import_module(f"{words[0]}.__main__")
+        module = import_module(f"{args[0]}.__main__")
     gc.freeze()
     gc.enable()
     return int(module.main())

@@ -2,8 +2,8 @@
 The protocol between the old and the new supervisor during an in-place upgrade.
 
 The old supervisor starts the new one as a child with a channel, so they use the ordinary message
-format (`lb.ipc.channel`). The two may be different versions. Fields may be added but must never change
-meaning; any other change must increment `PROTOCOL`.
+format (`lb.ipc.channel`). The two may be different versions. Fields may be added but must never
+change meaning; any other change must increment `PROTOCOL`.
 
     new -> old   hello     protocol
     old -> new   begin     build, grace, drain, log, workers, stays; the config snapshot
@@ -36,58 +36,58 @@ import socket
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from lb.ipc import channel as link
+from lb.ipc import channel
 from lb.ipc.channel import Message
-from lb.supervisor.sockets import Held, Sockets
+from lb.supervisor.sockets import BoundAddress, ListenSockets
 
 PROTOCOL = 1
 
 
-def pieces(
-    sockets: Sockets, addresses: Iterable[str], *, with_given: bool = False
+def socket_batches(
+    sockets: ListenSockets, addresses: Iterable[str], *, with_activated: bool = False
 ) -> Iterator[tuple[list[Any], list[int]]]:
     """Yield (entries, descriptors) for the `sockets` messages that transfer `addresses`."""
     rows: list[tuple[list[Any], int]] = []
     for address in addresses:
-        held = sockets.held[address]
-        for index, sock in enumerate(held.sockets):
-            count, given = len(held.sockets), held.given
-            entry = [address, index, count, held.own, held.shared, held.file, given]
+        bound = sockets.bound[address]
+        for index, sock in enumerate(bound.sockets):
+            count, given = len(bound.sockets), bound.activated
+            entry = [address, index, count, bound.for_controller, bound.shared, bound.file, given]
             rows.append((entry, sock.fileno()))
-    if with_given:
-        rows += [(["", 0, 1, False, True, None, True], sock.fileno()) for sock in sockets.given]
-    for start in range(0, len(rows), link.MESSAGE_FDS_MAX):
-        some = rows[start : start + link.MESSAGE_FDS_MAX]
-        yield [entry for entry, _ in some], [fd for _, fd in some]
+    if with_activated:
+        rows += [(["", 0, 1, False, True, None, True], sock.fileno()) for sock in sockets.activated]
+    for start in range(0, len(rows), channel.MESSAGE_FDS_MAX):
+        batch = rows[start : start + channel.MESSAGE_FDS_MAX]
+        yield [entry for entry, _ in batch], [fd for _, fd in batch]
 
 
-class Incoming:
+class SocketReceiver:
     """Collects transferred sockets. An address is adopted once all its sockets have arrived."""
 
-    def __init__(self, sockets: Sockets) -> None:
+    def __init__(self, sockets: ListenSockets) -> None:
         self._sockets = sockets
-        self._partly: dict[str, list[socket.socket]] = {}
+        self._partial: dict[str, list[socket.socket]] = {}
 
-    def take(self, message: Message, fds: list[int]) -> list[str]:
+    def receive(self, message: Message, fds: list[int]) -> list[str]:
         """
         Handle one `sockets` message, and return the listener addresses that it completes.
 
         Raises:
             StartError: An additional socket could not be bound.
         """
-        whole = []
+        complete = []
         for entry, fd in zip(message["entries"], fds, strict=True):
             address, _, count, own, shared, file, given = entry
             if not address:
-                self._sockets.given.append(socket.socket(fileno=fd))
+                self._sockets.activated.append(socket.socket(fileno=fd))
                 continue
-            got = self._partly.setdefault(address, [])
-            got.append(socket.socket(fileno=fd))
-            if len(got) < count:
+            received = self._partial.setdefault(address, [])
+            received.append(socket.socket(fileno=fd))
+            if len(received) < count:
                 continue
-            del self._partly[address]
-            made = tuple(file) if file is not None else None
-            self._sockets.adopt(address, Held(got, made, own, shared, given))
+            del self._partial[address]
+            file_id = tuple(file) if file is not None else None
+            self._sockets.adopt(address, BoundAddress(received, file_id, own, shared, given))
             if not own:
-                whole.append(address)
-        return whole
+                complete.append(address)
+        return complete

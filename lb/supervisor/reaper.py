@@ -13,18 +13,18 @@ from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 
-EVERY_S: Final = 2.0
+REAP_INTERVAL_S: Final = 2.0
 
 
-def take_orphans(loop: asyncio.AbstractEventLoop, ours: Container[int]) -> None:
-    """Periodically reap zombies, except the PIDs in `ours`, which other code waits for."""
+def reap_orphans(loop: asyncio.AbstractEventLoop, managed_pids: Container[int]) -> None:
+    """Periodically reap zombies, except the PIDs in `managed_pids`, which other code waits for."""
     while True:
         try:
-            ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             break
-        if ended is None or ended.si_pid in ours:
+        if exited is None or exited.si_pid in managed_pids:
             break
         with suppress(ChildProcessError):  # One of our threads has already reaped it.
-            os.waitpid(ended.si_pid, os.WNOHANG)
-    loop.call_later(EVERY_S, take_orphans, loop, ours)
+            os.waitpid(exited.si_pid, os.WNOHANG)
+    loop.call_later(REAP_INTERVAL_S, reap_orphans, loop, managed_pids)

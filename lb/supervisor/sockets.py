@@ -23,10 +23,10 @@ from lb.errors import StartError
 
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
-PROBE_PATIENCE = 2.0  # seconds to wait for an exiting predecessor to release the port
-PROBE_STEP = 0.1
+BIND_TIMEOUT_S = 2.0  # seconds to wait for an exiting predecessor to release the port
+BIND_RETRY_S = 0.1
 LISTENER_MODE = 0o666  # for Unix sockets; the directory's permissions control access
-OWN_MODE = 0o660
+CONTROLLER_MODE = 0o660
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -40,7 +40,7 @@ class SocketAddress:
     dual: bool = False  # a dual-stack wildcard socket, for both IPv4 and IPv6
 
 
-def parse(address: str) -> SocketAddress:
+def parse_listen_address(address: str) -> SocketAddress:
     """Parse `ip:port`, `[ip6]:port`, `:port` or `unix:/path`, or raise StartError."""
     if address.startswith("unix:"):
         return SocketAddress(socket.AF_UNIX, address.removeprefix("unix:"))
@@ -61,36 +61,36 @@ def parse(address: str) -> SocketAddress:
 
 
 @dataclass(slots=True)
-class Held:
+class BoundAddress:
     """The listening sockets of one address, in slot order. A Unix address has only one."""
 
     sockets: list[socket.socket]
     file: tuple[str, int, int] | None = None  # path, device and inode of our socket file
-    own: bool = False  # for the controller, not the workers
+    for_controller: bool = False  # for the controller, not the workers
     shared: bool = False  # one accept queue for all workers (Unix or socket activation)
-    given: bool = False  # from socket activation; the service manager keeps it open
+    activated: bool = False  # from socket activation; the service manager keeps it open
 
-    def of(self, slot: int) -> socket.socket:
+    def for_slot(self, slot: int) -> socket.socket:
         """Return the socket on which a slot's worker accepts connections."""
         return self.sockets[slot if len(self.sockets) > 1 else 0]
 
 
 @dataclass(slots=True)
-class Sockets:
+class ListenSockets:
     """All listening sockets of the instance. Only child processes accept on them."""
 
     slots: int = 1
-    held: dict[str, Held] = field(default_factory=dict)
-    given: list[socket.socket] = field(default_factory=list)  # from socket activation
-    theirs: bool = False  # During an upgrade, the other supervisor owns the socket files.
+    bound: dict[str, BoundAddress] = field(default_factory=dict)
+    activated: list[socket.socket] = field(default_factory=list)  # from socket activation
+    foreign_owned: bool = False  # During an upgrade, the other supervisor owns the socket files.
 
-    async def ensure(
-        self, addresses: Iterable[str], *, own: bool = False, patience: float = PROBE_PATIENCE
+    async def ensure_bound(
+        self, addresses: Iterable[str], *, own: bool = False, retry_s: float = BIND_TIMEOUT_S
     ) -> list[str]:
         """
         Bind those of `addresses` that are not yet held, all or nothing, and return them.
 
-        `own` marks them as the controller's. An address that is in use is retried for `patience`
+        `own` marks them as the controller's. An address that is in use is retried for `retry_s`
         seconds.
 
         Raises:
@@ -99,33 +99,33 @@ class Sockets:
         new: list[str] = []
         try:
             for address in dict.fromkeys(addresses):
-                if address in self.held:
-                    if self.held[address].own != own:
+                if address in self.bound:
+                    if self.bound[address].for_controller != own:
                         raise StartError(
                             f"{address} is used both by a listener and by the admin API or cluster"
                         )
                     continue
-                if len(self.held) >= ADDRESSES_MAX:
+                if len(self.bound) >= ADDRESSES_MAX:
                     raise StartError(f"too many listen addresses (limit {ADDRESSES_MAX})")
-                self.held[address] = await self._bind(address, own, patience)
+                self.bound[address] = await self._bind(address, own, retry_s)
                 new.append(address)
         except StartError:
-            self.forget(new)
+            self.close_addresses(new)
             raise
         return new
 
-    def forget(self, addresses: Iterable[str]) -> None:
+    def close_addresses(self, addresses: Iterable[str]) -> None:
         """Close our descriptors. Queued connections are reset only when the last copy closes."""
         for address in addresses:
-            held = self.held.pop(address, None)
-            if held is None:
+            bound = self.bound.pop(address, None)
+            if bound is None:
                 continue
-            for sock in held.sockets:
+            for sock in bound.sockets:
                 sock.close()
-            if held.file is not None and not self.theirs:
-                _remove_file(*held.file)
+            if bound.file is not None and not self.foreign_owned:
+                _remove_socket_file(*bound.file)
 
-    def adopt(self, address: str, held: Held) -> None:
+    def adopt(self, address: str, bound: BoundAddress) -> None:
         """
         Take over an address from the old supervisor, adjusting its sockets to our slot count.
 
@@ -133,120 +133,124 @@ class Sockets:
         but do not listen until one of our workers opens them, because our workers may fail to
         start.
         """
-        if not held.own and not held.shared:
-            while len(held.sockets) > self.slots:
-                held.sockets.pop().close()
+        if not bound.for_controller and not bound.shared:
+            while len(bound.sockets) > self.slots:
+                bound.sockets.pop().close()
             try:
-                more = self.slots - len(held.sockets)
-                held.sockets += _bind_slots(parse(address), more, listen=False)
+                missing = self.slots - len(bound.sockets)
+                bound.sockets += _bind_slots(parse_listen_address(address), missing, listen=False)
             except OSError as error:
-                for sock in held.sockets:
+                for sock in bound.sockets:
                     sock.close()
-                raise _explained(address, error) from None
-        self.held[address] = held
+                raise _bind_error(address, error) from None
+        self.bound[address] = bound
 
-    def unused(self) -> list[str]:
+    def unused_activated(self) -> list[str]:
         """Return the addresses of activated sockets that the config does not use."""
-        held = [each.sockets[0].getsockname() for each in self.held.values() if each.given]
-        names = [sock.getsockname() for sock in self.given]
-        return [str(name) for name in names if name not in held]
+        bound = [each.sockets[0].getsockname() for each in self.bound.values() if each.activated]
+        names = [sock.getsockname() for sock in self.activated]
+        return [str(name) for name in names if name not in bound]
 
     def listeners(self) -> list[str]:
         """Return the addresses that are passed to the workers."""
-        return [address for address, held in self.held.items() if not held.own]
+        return [address for address, bound in self.bound.items() if not bound.for_controller]
 
     def close(self, keep: Collection[str] = ()) -> None:
         """Close all addresses except `keep`, at shutdown."""
-        self.forget([address for address in self.held if address not in keep])
+        self.close_addresses([address for address in self.bound if address not in keep])
 
-    async def _bind(self, address: str, own: bool, patience: float) -> Held:
-        place = parse(address)
-        for sock in self.given:
-            if _is_at(sock, place):
-                return Held([sock.dup()], own=own, shared=True, given=True)
-        deadline = asyncio.get_running_loop().time() + patience
+    async def _bind(self, address: str, own: bool, retry_s: float) -> BoundAddress:
+        addr = parse_listen_address(address)
+        for sock in self.activated:
+            if _is_bound_to(sock, addr):
+                return BoundAddress([sock.dup()], for_controller=own, shared=True, activated=True)
+        deadline = asyncio.get_running_loop().time() + retry_s
         while True:
             try:
-                if place.family == socket.AF_UNIX:
-                    return _bind_unix(str(place.sockaddr), own)
-                if not self._widens(place):
-                    _probe(place)
-                return Held(_bind_slots(place, 1 if own else self.slots), own=own)
+                if addr.family == socket.AF_UNIX:
+                    return _bind_unix(str(addr.sockaddr), own)
+                if not self._overlaps_own_wildcard(addr):
+                    _check_port_free(addr)
+                return BoundAddress(_bind_slots(addr, 1 if own else self.slots), for_controller=own)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or asyncio.get_running_loop().time() >= deadline:
-                    raise _explained(address, error) from None
-            await asyncio.sleep(PROBE_STEP)
+                    raise _bind_error(address, error) from None
+            await asyncio.sleep(BIND_RETRY_S)
 
-    def _widens(self, place: SocketAddress) -> bool:
+    def _overlaps_own_wildcard(self, addr: SocketAddress) -> bool:
         """
         Whether we already hold this port, and the old or the new address is a wildcard.
 
         A probe would then conflict with our own socket. Listening on both briefly is harmless.
         """
-        if place.family == socket.AF_UNIX:
+        if addr.family == socket.AF_UNIX:
             return False
-        places = [parse(address) for address, held in self.held.items() if not held.shared]
-        ours = [each for each in places if each.sockaddr[1] == place.sockaddr[1]]
-        return bool(ours) and any(map(_is_everywhere, (*ours, place)))
+        addrs = [
+            parse_listen_address(address)
+            for address, bound in self.bound.items()
+            if not bound.shared
+        ]
+        ours = [each for each in addrs if each.sockaddr[1] == addr.sockaddr[1]]
+        return bool(ours) and any(map(_is_wildcard, (*ours, addr)))
 
 
-def _is_everywhere(place: SocketAddress) -> bool:
-    return place.sockaddr[0] in ("::", "0.0.0.0")
+def _is_wildcard(addr: SocketAddress) -> bool:
+    return addr.sockaddr[0] in ("::", "0.0.0.0")
 
 
-def _is_at(sock: socket.socket, place: SocketAddress) -> bool:
-    """Whether an activated socket is bound to `place`."""
-    if sock.family != place.family:
+def _is_bound_to(sock: socket.socket, addr: SocketAddress) -> bool:
+    """Whether an activated socket is bound to `addr`."""
+    if sock.family != addr.family:
         return False
     name = sock.getsockname()
-    return bool((name if sock.family == socket.AF_UNIX else name[:2]) == place.sockaddr)
+    return bool((name if sock.family == socket.AF_UNIX else name[:2]) == addr.sockaddr)
 
 
-def _probe(place: SocketAddress) -> None:
+def _check_port_free(addr: SocketAddress) -> None:
     """
     Raise EADDRINUSE if another socket is listening, even one that has SO_REUSEPORT.
 
     Both the probe and our listeners set SO_REUSEADDR. Otherwise a predecessor's connections in
     TIME_WAIT would look like a listener.
     """
-    with _bound(place, share=False):
+    with _bind_socket(addr, reuse_port=False):
         pass
 
 
-def _bind_slots(place: SocketAddress, slots: int, *, listen: bool = True) -> list[socket.socket]:
-    made: list[socket.socket] = []
+def _bind_slots(addr: SocketAddress, slots: int, *, listen: bool = True) -> list[socket.socket]:
+    socks: list[socket.socket] = []
     try:
         for _ in range(slots):
-            made.append(_bound(place, share=True))
+            socks.append(_bind_socket(addr, reuse_port=True))
             if listen:
-                made[-1].listen(BACKLOG)
+                socks[-1].listen(BACKLOG)
     except OSError:
-        for sock in made:
+        for sock in socks:
             sock.close()
         raise
-    return made
+    return socks
 
 
-def _bound(place: SocketAddress, *, share: bool) -> socket.socket:
-    sock = socket.socket(place.family, socket.SOCK_STREAM)
+def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:
+    sock = socket.socket(addr.family, socket.SOCK_STREAM)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if share:
+        if reuse_port:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        if place.family == socket.AF_INET6:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(not place.dual))
+        if addr.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(not addr.dual))
         sock.setblocking(False)
-        sock.bind(place.sockaddr)
+        sock.bind(addr.sockaddr)
     except OSError:
         sock.close()
         raise
     return sock
 
 
-def _bind_unix(path: str, own: bool) -> Held:
-    _remove_stale(path)
+def _bind_unix(path: str, own: bool) -> BoundAddress:
+    _remove_stale_socket(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    mask = os.umask(0o777 & ~(OWN_MODE if own else LISTENER_MODE))
+    mask = os.umask(0o777 & ~(CONTROLLER_MODE if own else LISTENER_MODE))
     try:
         sock.setblocking(False)
         sock.bind(path)
@@ -256,11 +260,11 @@ def _bind_unix(path: str, own: bool) -> Held:
         raise
     finally:
         os.umask(mask)
-    made = os.stat(path)
-    return Held([sock], (path, made.st_dev, made.st_ino), own, shared=True)
+    info = os.stat(path)
+    return BoundAddress([sock], (path, info.st_dev, info.st_ino), own, shared=True)
 
 
-def _remove_stale(path: str) -> None:
+def _remove_stale_socket(path: str) -> None:
     """Remove a stale socket file left by a killed daemon. Raise OSError if the path is in use."""
     try:
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
@@ -279,47 +283,47 @@ def _remove_stale(path: str) -> None:
     raise OSError(errno.EADDRINUSE, "another process is listening on the socket", path)
 
 
-def _remove_file(path: str, device: int, inode: int) -> None:
+def _remove_socket_file(path: str, device: int, inode: int) -> None:
     """Remove our socket file, unless a successor has replaced it."""
     try:
-        now = os.stat(path)
-        if (now.st_dev, now.st_ino) == (device, inode):
+        info = os.stat(path)
+        if (info.st_dev, info.st_ino) == (device, inode):
             os.unlink(path)
     except OSError:
         return  # The directory is gone or inaccessible; a stale file is harmless.
 
 
-def _explained(address: str, error: OSError) -> StartError:
+def _bind_error(address: str, error: OSError) -> StartError:
     """Return a StartError with the address, the reason that binding failed, and a hint."""
     unix = address.startswith("unix:")
     match error.errno:
         case errno.EADDRINUSE if unix:
-            why = "another program is listening on that socket"
+            reason = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
         case errno.EADDRINUSE:  # by a listener, or as a connection's ephemeral port
             port = address.rpartition(":")[2]
-            why = "another program is using that port"
+            reason = "another program is using that port"
             hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"
         case errno.EACCES | errno.EPERM if not unix:
-            why = "permission denied"
+            reason = "permission denied"
             hint = "ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or choose a higher port"
         case errno.EADDRNOTAVAIL:
-            why = "this machine does not have that address"
+            reason = "this machine does not have that address"
             version = 6 if address.startswith("[") else 4
             hint = (
                 "check `ip address`; if the address is assigned later, for example by keepalived, "
                 f"set net.ipv{version}.ip_nonlocal_bind=1"
             )
         case errno.EAFNOSUPPORT:
-            why = "IPv6 is disabled on this machine"
+            reason = "IPv6 is disabled on this machine"
             hint = "use an IPv4 address"
         case errno.ENOENT if unix:
-            why = "the socket's directory does not exist"
+            reason = "the socket's directory does not exist"
             hint = "create the directory first"
         case errno.EMFILE | errno.ENFILE:
-            why = "out of file descriptors"
+            reason = "out of file descriptors"
             hint = "raise `ulimit -n`"
         case _:
-            why = error.strerror or str(error)
+            reason = error.strerror or str(error)
             hint = ""
-    return StartError(f"cannot listen on {address}: {why}", hint)
+    return StartError(f"cannot listen on {address}: {reason}", hint)

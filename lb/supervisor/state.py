@@ -6,29 +6,29 @@ import asyncio
 from dataclasses import dataclass, field
 from enum import Enum
 
-from lb.ipc.shared_table import create as create_tables
+from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
-from lb.supervisor.sockets import Sockets
+from lb.supervisor.sockets import ListenSockets
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import create_memory
 
-GRACE = 5.0  # default seconds, until the controller sends the configured values
-DRAIN = 30.0
+DEFAULT_GRACE_S = 5.0  # default seconds, until the controller sends the configured values
+DEFAULT_DRAIN_S = 30.0
 
 
 class Phase(Enum):
     """The instance's life cycle phase."""
 
     STARTING = "starting"  # No config snapshot yet; a controller exit ends the instance.
-    TAKING = "taking over"  # Taking over in an upgrade; any child's exit aborts that.
+    TAKING_OVER = "taking over"  # Taking over in an upgrade; any child's exit aborts that.
     SERVING = "serving"
     GRACE = "grace"  # Readiness fails, but connections are still accepted.
     DRAINING = "draining"
-    ENDING = "ending"
+    EXITING = "ending"
 
 
-class Slot:
+class WorkerSlot:
     """A worker slot. Its metrics memory and accept queues outlive the worker that fills it."""
 
     def __init__(self, number: int, metrics: int | None = None) -> None:
@@ -41,12 +41,12 @@ class Slot:
         self.lend_timer: asyncio.TimerHandle | None = None
 
     @property
-    def serving(self) -> Child | None:
-        return self.worker if self.worker is not None and self.worker.serving else None
+    def serving_worker(self) -> Child | None:
+        return self.worker if self.worker is not None and self.worker.is_serving else None
 
 
 @dataclass
-class Instance:
+class InstanceState:
     """The mutable state of one instance, shared by all components of the supervisor."""
 
     config_path: str
@@ -55,22 +55,26 @@ class Instance:
     exit: asyncio.Future[int]
     fork_server: ForkServer
     phase: Phase = Phase.STARTING
-    sockets: Sockets = field(default_factory=Sockets)
-    slots: list[Slot] = field(default_factory=list)
+    sockets: ListenSockets = field(default_factory=ListenSockets)
+    slots: list[WorkerSlot] = field(default_factory=list)
     controller: Child | None = None
-    edition: int | None = None  # file descriptor of the latest worker config snapshot
+    snapshot_fd: int | None = None  # file descriptor of the latest worker config snapshot
     tables: int = field(default_factory=create_tables)  # shared memory for all workers' plugins
-    grace: float = GRACE
-    drain: float = DRAIN
+    grace: float = DEFAULT_GRACE_S
+    drain: float = DEFAULT_DRAIN_S
     log: dict[str, str] | None = None  # the `[log]` settings, for children started later
-    asked_at: float = float("-inf")  # event loop time of the last readiness probe
-    retired: list[int] = field(default_factory=list)  # metrics memory from before an upgrade
-    program: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
+    probed_at: float = float("-inf")  # event loop time of the last readiness probe
+    retired_metrics: list[int] = field(
+        default_factory=list
+    )  # metrics memory from before an upgrade
+    new_supervisor: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
     upgrade: dict[str, object] | None = None  # error and time of the last failed upgrade
-    stays: bool = False  # The first process must stay alive until its last successor exits.
+    stay_alive: bool = False  # The first process must stay alive until its last successor exits.
     managed: bool = False  # A service manager kills all processes when we exit, even a predecessor.
     predecessor_until: float | None = None  # the old supervisor's drain deadline, while it drains
-    control_elsewhere: bool = False  # Another supervisor's controller is active, so ours must wait.
+    controller_standby: bool = (
+        False  # Another supervisor's controller is active, so ours must wait.
+    )
 
     def workers(self) -> list[Child]:
         return [slot.worker for slot in self.slots if slot.worker is not None]
@@ -86,7 +90,7 @@ class Instance:
         for child in self.children():
             child.channel.send("reopen")
 
-    def finish(self, status: int) -> None:
+    def set_exit_status(self, status: int) -> None:
         """Make the supervisor exit with `status`."""
         if not self.exit.done():
             self.exit.set_result(status)

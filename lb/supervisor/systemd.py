@@ -19,14 +19,14 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-FIRST_GIVEN = 3  # SD_LISTEN_FDS_START: the first descriptor from socket activation
-GIVEN_MAX = 1024
-SAY_AGAIN = 0.1  # seconds between attempts to send a notification
-TRIES_MAX = 50  # attempts per notification
+LISTEN_FDS_START = 3  # SD_LISTEN_FDS_START: the first descriptor from socket activation
+LISTEN_FDS_MAX = 1024
+NOTIFY_RETRY_S = 0.1  # seconds between attempts to send a notification
+ATTEMPTS_MAX = 50  # attempts per notification
 STATUS_MAX = 200  # characters in the line that `systemctl status` shows
 # The supervisors of runit, s6, daemontools and OpenRC, by their kernel names (15 characters at
 # most). Then container init programs (`docker run --init`), which stop the container when we exit.
-WATCHERS: Final = frozenset({"runsv", "s6-supervise", "supervise", "supervise-daemo"}) | {
+PROCESS_MANAGERS: Final = frozenset({"runsv", "s6-supervise", "supervise", "supervise-daemo"}) | {
     *("tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init")
 }
 
@@ -44,31 +44,33 @@ class ServiceManager:
         watchdog = environ.get("WATCHDOG_USEC", "")
         if self._sock is not None and watchdog.isdigit() and int(watchdog) > 0:
             # Ignore WATCHDOG_PID: after an upgrade it holds the old supervisor's PID.
-            self._still_alive(int(watchdog) / 2e6)
+            self._ping_watchdog(int(watchdog) / 2e6)
 
-    def ready(self, status: str) -> None:
+    def notify_ready(self, status: str) -> None:
         """Report readiness, after startup or after a reload."""
-        self._say("READY=1", _status(status))
+        self._notify("READY=1", _status_line(status))
 
-    def reloading(self) -> None:
-        """Report that a reload has started. A call to `ready` must follow."""
+    def notify_reloading(self) -> None:
+        """Report that a reload has started. A call to `notify_ready` must follow."""
         # systemd compares this with its own CLOCK_MONOTONIC.
-        self._say("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        self._notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
-    def stopping(self, seconds: float) -> None:
+    def notify_stopping(self, seconds: float) -> None:
         """Report a shutdown, and ask for `seconds` regardless of `TimeoutStopSec`."""
-        time_wanted = f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}"
-        self._say("STOPPING=1", _status("shutting down: finishing in-flight requests"), time_wanted)
+        extension = f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}"
+        self._notify(
+            "STOPPING=1", _status_line("shutting down: finishing in-flight requests"), extension
+        )
 
-    def main_process(self, pid: int) -> None:
+    def notify_main_pid(self, pid: int) -> None:
         """Report the new main PID. Call this while we are still the main process."""
-        self._say(f"MAINPID={pid}")
+        self._notify(f"MAINPID={pid}")
 
-    def status(self, text: str) -> None:
+    def notify_status(self, text: str) -> None:
         """Set the status line that `systemctl status` shows."""
-        self._say(_status(text))
+        self._notify(_status_line(text))
 
-    def _say(self, *lines: str, tries: int = TRIES_MAX) -> None:
+    def _notify(self, *lines: str, attempts: int = ATTEMPTS_MAX) -> None:
         if self._sock is None:
             return
         address = self._address
@@ -77,21 +79,21 @@ class ServiceManager:
         try:
             self._sock.sendto("\n".join(lines).encode(), address)
         except BlockingIOError:
-            if tries > 1:
+            if attempts > 1:
                 self._loop.call_later(
-                    SAY_AGAIN, functools.partial(self._say, *lines, tries=tries - 1)
+                    NOTIFY_RETRY_S, functools.partial(self._notify, *lines, attempts=attempts - 1)
                 )
         except OSError as error:
             log.debug("cannot send %s to the service manager: %s", lines[0], error)
 
-    def _still_alive(self, seconds: float) -> None:
-        self._say("WATCHDOG=1", tries=1)
-        self._loop.call_later(seconds, self._still_alive, seconds)
+    def _ping_watchdog(self, seconds: float) -> None:
+        self._notify("WATCHDOG=1", attempts=1)
+        self._loop.call_later(seconds, self._ping_watchdog, seconds)
 
 
-def is_watched(environ: Mapping[str, str]) -> bool:
+def is_under_process_manager(environ: Mapping[str, str]) -> bool:
     """Whether our parent treats our exit as the service's, and cannot be given a new PID."""
-    if "SUPERVISOR_ENABLED" in environ or _parent_name() in WATCHERS:
+    if "SUPERVISOR_ENABLED" in environ or _parent_name() in PROCESS_MANAGERS:
         return True
     if environ.get("NOTIFY_SOCKET"):
         return False
@@ -106,35 +108,35 @@ def _parent_name() -> str:
         return ""
 
 
-def _status(text: str) -> str:
+def _status_line(text: str) -> str:
     return f"STATUS={' '.join(text.split())[:STATUS_MAX]}"
 
 
-def given_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:
+def activated_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:
     """
     Return (name, socket) for each listening socket from socket activation (sd_listen_fds(3)).
 
     This removes the LISTEN_* variables from `environ` so that children do not inherit them, and
     therefore works only once.
     """
-    words = [environ.pop(f"LISTEN_{word}", "") for word in ("PID", "FDS", "FDNAMES")]
-    pid, count, names = words
+    values = [environ.pop(f"LISTEN_{suffix}", "") for suffix in ("PID", "FDS", "FDNAMES")]
+    pid, count, names = values
     if pid != str(os.getpid()) or not count.isdigit():
         return []
     named = names.split(":")
-    given = []
-    for index in range(min(int(count), GIVEN_MAX)):
-        sock = socket.socket(fileno=FIRST_GIVEN + index)
+    activated = []
+    for index in range(min(int(count), LISTEN_FDS_MAX)):
+        sock = socket.socket(fileno=LISTEN_FDS_START + index)
         sock.set_inheritable(False)
         sock.setblocking(False)
         name = named[index] if index < len(named) else "unknown"
         if sock.type == socket.SOCK_STREAM and sock.getsockopt(
             socket.SOL_SOCKET, socket.SO_ACCEPTCONN
         ):
-            given.append((name, sock))
+            activated.append((name, sock))
         else:
             log.warning(
                 "ignoring socket %s from the service manager: it is not a listening socket", name
             )
             sock.close()
-    return given
+    return activated

@@ -21,90 +21,96 @@ from datetime import UTC, datetime
 from enum import Enum
 from math import ceil
 
-from lb.ipc.build_id import BUILD
+from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import MESSAGE_FDS_MAX, Channel, Message
-from lb.ipc.forked import Forked
-from lb.supervisor.children import Child, environment, signals_held_back
-from lb.supervisor.controller import Control
-from lb.supervisor.handover import PROTOCOL, pieces
-from lb.supervisor.shutdown import Stopping
-from lb.supervisor.state import Instance, Phase
+from lb.ipc.forked import ForkedProcess
+from lb.supervisor.children import Child, block_signals, child_environment
+from lb.supervisor.controller import ControllerManager
+from lb.supervisor.handover import PROTOCOL, socket_batches
+from lb.supervisor.shutdown import Shutdown
+from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.systemd import ServiceManager
-from lb.support.linux import adopt_orphans
+from lb.support.linux import set_subreaper
 
 log = logging.getLogger(__name__)
 
-TRY_SECONDS = 60.0  # for the preflight check, even on a busy machine
-WORKERS_SECONDS = 30.0  # for the new workers to serve, while ours also load the machine
-READY_SECONDS = 10.0  # for the new controller to be ready, while ours is on standby
-ABORT_SECONDS = 5.0  # for a failed new supervisor to release the data_dir
-ABANDONED_SECONDS = 10.0  # extra time after `drain` for one that failed before that handover
+PREFLIGHT_TIMEOUT_S = 60.0  # for the preflight check, even on a busy machine
+WORKERS_TIMEOUT_S = 30.0  # for the new workers to serve, while ours also load the machine
+READY_TIMEOUT_S = 10.0  # for the new controller to be ready, while ours is on standby
+ABORT_TIMEOUT_S = 5.0  # for a failed new supervisor to release the data_dir
+ABORT_DRAIN_MARGIN_S = 10.0  # extra time after `drain` for one that failed before that handover
 REASON_MAX = 500
 
 
-class Step(Enum):
+class UpgradeStep(Enum):
     """The progress of an upgrade."""
 
     NONE = "none"
-    TRYING = "trying"  # The preflight check is running.
+    PREFLIGHT = "trying"  # The preflight check is running.
     STARTING = "starting"  # The new workers are starting alongside ours.
-    HANDING = "handing over"  # Our controller is releasing the data_dir.
+    HANDOVER = "handing over"  # Our controller is releasing the data_dir.
     WAITING = "waiting"  # The new controller is starting.
-    UNDOING = "undoing"  # Rolling back: ours resumes once the new controller has stopped.
+    ROLLBACK = "undoing"  # Rolling back: ours resumes once the new controller has stopped.
     DONE = "done"  # The new supervisor owns the instance; our workers are draining.
 
 
-class Upgrading:
+class Upgrader:
     """Runs one upgrade at a time, and reports the result to the requester."""
 
     def __init__(
-        self, instance: Instance, control: Control, stopping: Stopping, service: ServiceManager
+        self,
+        instance: InstanceState,
+        control: ControllerManager,
+        shutdown: Shutdown,
+        service: ServiceManager,
     ) -> None:
         self._instance = instance
         self._control = control
-        self._stopping = stopping
+        self._shutdown = shutdown
         self._service = service
-        self._step = Step.NONE
-        self._asked: list[int] = []  # IDs of the controller's requests that still need a reply
+        self._step = UpgradeStep.NONE
+        self._request_ids: list[
+            int
+        ] = []  # IDs of the controller's requests that still need a reply
         self._timer: asyncio.TimerHandle | None = None
-        self._trial: asyncio.Task[None] | None = None
+        self._preflight: asyncio.Task[None] | None = None
         self._successor: Child | None = None  # the new supervisor, once `yours` is sent
-        self._leaving: Child | None = None  # the previous successor, until it exits
-        # If the successor exits before `_leaving`, it is kept here: its status is known only once
-        # both have exited.
-        self._last: Child | None = None
-        self._workers_wanted = 0
+        self._old_successor: Child | None = None  # the previous successor, until it exits
+        # If the successor exits before `_old_successor`, it is kept here: its status is known only
+        # once both have exited.
+        self._exited_successor: Child | None = None
+        self._worker_count = 0
         # to the old supervisor, which may adopt our successor
         self.predecessor: Channel | None = None
 
     @property
-    def done(self) -> bool:
+    def is_done(self) -> bool:
         """Whether a new supervisor now owns the instance."""
-        return self._step is Step.DONE
+        return self._step is UpgradeStep.DONE
 
     # Starting an upgrade
 
-    def asked(self, number: int) -> None:
-        """Start an upgrade for admin API request `number`. The reply goes to the controller."""
-        if why := self._unable():
-            self._answer(number, why)
+    def on_request(self, request_id: int) -> None:
+        """Start an upgrade for admin API request `request_id`. The reply goes to the controller."""
+        if reason := self._refusal_reason():
+            self._respond(request_id, reason)
             return
-        self._asked.append(number)
+        self._request_ids.append(request_id)
         self.start("requested through the admin API")
 
-    def start(self, why: str) -> None:
+    def start(self, reason: str) -> None:
         """Start an upgrade, unless one is in progress or the instance cannot upgrade now."""
-        if unable := self._unable():
-            log.warning("cannot upgrade (%s): %s", why, unable)
+        if refusal := self._refusal_reason():
+            log.warning("cannot upgrade (%s): %s", reason, refusal)
             return
-        log.info("upgrade: checking the installed version (%s)", why)
-        self._step = Step.TRYING
-        self._trial = self._instance.loop.create_task(self._try())
+        log.info("upgrade: checking the installed version (%s)", reason)
+        self._step = UpgradeStep.PREFLIGHT
+        self._preflight = self._instance.loop.create_task(self._run_preflight())
 
-    def _unable(self) -> str:
+    def _refusal_reason(self) -> str:
         if self._instance.phase is not Phase.SERVING:
             return f"this instance is {self._instance.phase.value}"
-        if self._step is not Step.NONE:
+        if self._step is not UpgradeStep.NONE:
             return "an upgrade is already in progress"
         if self._instance.predecessor_until is not None:
             left = max(1, ceil(self._instance.predecessor_until - self._instance.loop.time()))
@@ -112,36 +118,37 @@ class Upgrading:
                 f"the previous version is still draining its clients for up to {left} s; try "
                 "again after that"
             )
-        if self._instance.program is not None:
+        if self._instance.new_supervisor is not None:
             return (
                 "the last upgrade attempt is still draining its connections; try again in a moment"
             )
         return ""
 
-    async def _try(self) -> None:
+    async def _run_preflight(self) -> None:
         """Run the installed version's preflight check, and start that version if it passes."""
-        words = [sys.executable, "-m", "lb.cli", "upgrade-preflight", self._instance.config_path]
+        args = [sys.executable, "-m", "lb.cli", "upgrade-preflight", self._instance.config_path]
         try:
-            done = await asyncio.to_thread(_run, words)
+            result = await asyncio.to_thread(_run_subprocess, args)
         except subprocess.TimeoutExpired:
             self._fail(
-                f"the installed version did not start within {TRY_SECONDS:g} s; the machine may "
+                "the installed version did not start within "
+                f"{PREFLIGHT_TIMEOUT_S:g} s; the machine may "
                 "be overloaded"
             )
             return
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.
             self._fail(f"cannot start the installed version: {error}")
             return
-        if self._step is not Step.TRYING:
+        if self._step is not UpgradeStep.PREFLIGHT:
             return
         # The orphan reaper may have taken the exit status first, so check the output too.
-        if done.returncode or not done.stdout.strip():
-            last = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
+        if result.returncode or not result.stdout.strip():
+            last = result.stderr.strip().splitlines()[-1:] or [f"exit status {result.returncode}"]
             self._fail(f"cannot start the installed version: {last[0][:REASON_MAX]}")
             return
         try:
             # Plugins run while the config is parsed, and may print lines before the report.
-            report = json.loads(done.stdout.splitlines()[-1])
+            report = json.loads(result.stdout.splitlines()[-1])
             build, workers = str(report["build"]), int(report["workers"])
         except (ValueError, KeyError, TypeError):
             self._fail(
@@ -149,34 +156,39 @@ class Upgrading:
                 "self-check before an upgrade); reinstall it"
             )
             return
-        self._workers_wanted = workers or len(self._instance.slots)
-        self._start_program(build)
+        self._worker_count = workers or len(self._instance.slots)
+        self._start_new_supervisor(build)
 
     # The new supervisor
 
-    def _start_program(self, build: str) -> None:
-        same = ", the same as the running build" if build == BUILD else f", replacing build {BUILD}"
+    def _start_new_supervisor(self, build: str) -> None:
+        same = (
+            ", the same as the running build"
+            if build == BUILD_ID
+            else f", replacing build {BUILD_ID}"
+        )
         log.info("upgrade: starting build %s%s", build, same)
-        self._step = Step.STARTING
+        self._step = UpgradeStep.STARTING
         try:
-            self._instance.program = Child(
+            self._instance.new_supervisor = Child(
                 "the new supervisor",
                 ["lb.cli", "run", "--config", self._instance.config_path],
                 self._on_message,
-                self._ended,
+                self._on_child_exit,
             )
         except OSError as error:
             self._fail(f"cannot start a process: {error.strerror}")
             return
-        self._wait(
-            WORKERS_SECONDS, f"the new workers did not start serving within {WORKERS_SECONDS:g} s"
+        self._set_timeout(
+            WORKERS_TIMEOUT_S,
+            f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s",
         )
 
-    def _wait(self, seconds: float, otherwise: str) -> None:
-        self._stop_waiting()
-        self._timer = self._instance.loop.call_later(seconds, self._fail, otherwise)
+    def _set_timeout(self, seconds: float, error: str) -> None:
+        self._cancel_timeout()
+        self._timer = self._instance.loop.call_later(seconds, self._fail, error)
 
-    def _stop_waiting(self) -> None:
+    def _cancel_timeout(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -186,20 +198,20 @@ class Upgrading:
             "internal error: unexpected file descriptors during an upgrade"
         )
         match message["kind"], self._step:
-            case "hello", Step.STARTING:
-                self._hand_state(child, message)
-            case "serving", Step.STARTING:
-                self._hand_control()
-            case "up", Step.WAITING:
-                self._leave(child)
-            case "failed", _ if self._step is not Step.DONE:
+            case "hello", UpgradeStep.STARTING:
+                self._send_state(child, message)
+            case "serving", UpgradeStep.STARTING:
+                self._hand_over_control()
+            case "up", UpgradeStep.WAITING:
+                self._complete_upgrade(child)
+            case "failed", _ if self._step is not UpgradeStep.DONE:
                 self._fail(message["reason"])
             case "released", _:  # This does nothing if it never had control.
-                self._resume()
-            case "leaving", Step.DONE:
-                adopt_orphans(True)  # Become a subreaper, to get its successor's exit status.
-            case "heir", Step.DONE:
-                self._adopt(child, message["pid"], fds[0])
+                self._resume_controller()
+            case "leaving", UpgradeStep.DONE:
+                set_subreaper(True)  # Become a subreaper, to get its successor's exit status.
+            case "heir", UpgradeStep.DONE:
+                self._adopt_successor(child, message["pid"], fds[0])
             case kind, step:
                 log.warning(
                     "upgrade: unexpected message %r from the new supervisor in state %s",
@@ -207,7 +219,7 @@ class Upgrading:
                     step.value,
                 )
 
-    def _hand_state(self, child: Child, hello: Message) -> None:
+    def _send_state(self, child: Child, hello: Message) -> None:
         """Send the sockets, metrics memory and config snapshot to the new supervisor."""
         if hello["protocol"] != PROTOCOL:
             self._fail(
@@ -216,61 +228,69 @@ class Upgrading:
             )
             return
         instance = self._instance
-        assert instance.edition is not None, "internal error: no config is loaded"
+        assert instance.snapshot_fd is not None, "internal error: no config is loaded"
         child.channel.send(
             "begin",
-            [instance.edition],
-            build=BUILD,
+            [instance.snapshot_fd],
+            build=BUILD_ID,
             grace=instance.grace,
             drain=instance.drain,
             log=instance.log,
-            workers=self._workers_wanted,
-            stays=instance.stays,
+            workers=self._worker_count,
+            stays=instance.stay_alive,
         )
-        for entries, fds in pieces(instance.sockets, instance.sockets.held, with_given=True):
+        for entries, fds in socket_batches(
+            instance.sockets, instance.sockets.bound, with_activated=True
+        ):
             child.channel.send("sockets", fds, entries=entries)
-        self._hand_metrics(child, "current", [slot.metrics for slot in instance.slots])
-        self._hand_metrics(child, "retired", instance.retired)
+        self._send_metrics_fds(child, "current", [slot.metrics for slot in instance.slots])
+        self._send_metrics_fds(child, "retired", instance.retired_metrics)
         child.channel.send("go")
 
-    def _hand_metrics(self, child: Child, state: str, memories: Sequence[int]) -> None:
+    def _send_metrics_fds(self, child: Child, state: str, memories: Sequence[int]) -> None:
         for start in range(0, len(memories), MESSAGE_FDS_MAX):
-            some = memories[start : start + MESSAGE_FDS_MAX]
-            child.channel.send("metrics", some, state=state)
+            batch = memories[start : start + MESSAGE_FDS_MAX]
+            child.channel.send("metrics", batch, state=state)
 
-    def changed(self, kind: str, fds: Sequence[int], **fields: object) -> None:
+    def forward_change(self, kind: str, fds: Sequence[int], **fields: object) -> None:
         """Forward a state change that happens after the state was sent."""
-        program = self._instance.program
-        if program is not None and self._step in (Step.STARTING, Step.HANDING, Step.WAITING):
-            program.channel.send(kind, fds, **fields)
+        child_process = self._instance.new_supervisor
+        if child_process is not None and self._step in (
+            UpgradeStep.STARTING,
+            UpgradeStep.HANDOVER,
+            UpgradeStep.WAITING,
+        ):
+            child_process.channel.send(kind, fds, **fields)
 
-    def _hand_control(self) -> None:
+    def _hand_over_control(self) -> None:
         """Reply to the requester and hand over control, now that the new workers are serving."""
         log.info("upgrade: the new workers are serving; handing over to the new controller")
-        self._step = Step.HANDING
-        self._stop_waiting()
-        self._answer_all("")
-        self._control.hand_over(self._controller_gone)
+        self._step = UpgradeStep.HANDOVER
+        self._cancel_timeout()
+        self._respond_to_all("")
+        self._control.hand_over(self._on_control_released)
 
-    def _controller_gone(self) -> None:
-        program = self._instance.program
-        if self._step is Step.UNDOING:
+    def _on_control_released(self) -> None:
+        child_process = self._instance.new_supervisor
+        if self._step is UpgradeStep.ROLLBACK:
             return  # Our controller resumes once the new one has released the data_dir.
-        if self._step is not Step.HANDING or program is None:
-            self._control.begin()
+        if self._step is not UpgradeStep.HANDOVER or child_process is None:
+            self._control.activate()
             return
-        self._step = Step.WAITING
-        program.channel.send("control", disk_failed=self._control.disk_failed)
-        self._wait(READY_SECONDS, f"the new controller was not ready within {READY_SECONDS:g} s")
+        self._step = UpgradeStep.WAITING
+        child_process.channel.send("control", disk_failed=self._control.disk_failed)
+        self._set_timeout(
+            READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
+        )
 
-    def _leave(self, child: Child) -> None:
-        self._stop_waiting()
-        self._step = Step.DONE
+    def _complete_upgrade(self, child: Child) -> None:
+        self._cancel_timeout()
+        self._step = UpgradeStep.DONE
         instance = self._instance
-        instance.program, self._successor = None, child
-        self._service.main_process(child.pid)
+        instance.new_supervisor, self._successor = None, child
+        self._service.notify_main_pid(child.pid)
         child.channel.send("yours")
-        if self._control.reload_waits:
+        if self._control.reload_pending:
             child.channel.send("reload")
         log.info(
             "upgrade: done, the new supervisor is process %d; old workers have %g s to finish "
@@ -280,68 +300,74 @@ class Upgrading:
         )
         if self.predecessor is not None:
             self.predecessor.send("leaving")
-        self._control.dismiss()
-        self._stopping.leave(self._workers_wanted)
+        self._control.stop_standby()
+        self._shutdown.drain_for_handover(self._worker_count)
 
     # Failure
 
     def _fail(self, reason: str) -> None:
         """Roll back the upgrade, and report the reason."""
-        if self._step in (Step.NONE, Step.DONE, Step.UNDOING):
+        if self._step in (UpgradeStep.NONE, UpgradeStep.DONE, UpgradeStep.ROLLBACK):
             return
-        self._stop_waiting()
+        self._cancel_timeout()
         log.error("upgrade: failed, nothing has changed: %s", reason)
-        self._service.status(f"the last upgrade failed: {reason}")
+        self._service.notify_status(f"the last upgrade failed: {reason}")
         self._instance.upgrade = {"error": reason, "at": datetime.now(UTC).timestamp()}
-        self._answer_all(reason)
-        controls = self._step in (Step.HANDING, Step.WAITING)
-        program = self._instance.program
-        self._step = Step.UNDOING if controls else Step.NONE
-        if program is None:
-            self._resume()
+        self._respond_to_all(reason)
+        handed_over = self._step in (UpgradeStep.HANDOVER, UpgradeStep.WAITING)
+        child_process = self._instance.new_supervisor
+        self._step = UpgradeStep.ROLLBACK if handed_over else UpgradeStep.NONE
+        if child_process is None:
+            self._resume_controller()
             return
-        program.channel.send("abort")
+        child_process.channel.send("abort")
         # Let it drain its requests, unless we are waiting for the data_dir.
-        patience = ABORT_SECONDS if controls else self._instance.drain + ABANDONED_SECONDS
-        self._timer = self._instance.loop.call_later(patience, self._insist, program)
+        timeout = ABORT_TIMEOUT_S if handed_over else self._instance.drain + ABORT_DRAIN_MARGIN_S
+        self._timer = self._instance.loop.call_later(
+            timeout, self._kill_after_timeout, child_process
+        )
 
-    def _insist(self, program: Child) -> None:
+    def _kill_after_timeout(self, child_process: Child) -> None:
         """Kill a new supervisor that has not aborted in time. Its workers drain on their own."""
-        if self._instance.program is program:
+        if self._instance.new_supervisor is child_process:
             log.error("upgrade: the new supervisor did not exit in time: killed")
-            program.kill()
+            child_process.kill()
 
-    def _resume(self) -> None:
-        if self._step is Step.UNDOING:
-            self._step = Step.NONE
-            self._stop_waiting()
-            if self._instance.phase is not Phase.ENDING:
-                self._control.begin()
+    def _resume_controller(self) -> None:
+        if self._step is UpgradeStep.ROLLBACK:
+            self._step = UpgradeStep.NONE
+            self._cancel_timeout()
+            if self._instance.phase is not Phase.EXITING:
+                self._control.activate()
 
-    def _ended(self, child: Child) -> None:
+    def _on_child_exit(self, child: Child) -> None:
         instance = self._instance
         if child is self._successor:
             self._successor = None
-            if self._leaving is not None:
-                self._last = child
-            elif instance.stays:
-                self._finish_as(child)
+            if self._old_successor is not None:
+                self._exited_successor = child
+            elif instance.stay_alive:
+                self._exit_with_status_of(child)
             return
-        if self._step is Step.DONE:
-            if child is self._leaving:  # Its successor has now been reparented to us.
-                self._leaving = None
-                adopt_orphans(False)
-                if self._last is not None:  # If its parent reaped it, use the parent's status.
-                    self._finish_as(child if self._last.status is None else self._last)
+        if self._step is UpgradeStep.DONE:
+            if child is self._old_successor:  # Its successor has now been reparented to us.
+                self._old_successor = None
+                set_subreaper(False)
+                if (
+                    self._exited_successor is not None
+                ):  # If its parent reaped it, use the parent's status.
+                    self._exit_with_status_of(
+                        child if self._exited_successor.status is None else self._exited_successor
+                    )
             return
-        instance.program = None
-        self._fail(f"the new supervisor {child.end_in_words()}; see its log for details")
-        self._resume()
-        self._stopping.go_on()
+        instance.new_supervisor = None
+        self._fail(f"the new supervisor {child.describe_exit()}; see its log for details")
+        self._resume_controller()
+        self._shutdown.advance()
 
-    def _finish_as(self, child: Child) -> None:
+    def _exit_with_status_of(self, child: Child) -> None:
         status = child.status or 0
-        self._instance.finish(128 - status if status < 0 else status)
+        self._instance.set_exit_status(128 - status if status < 0 else status)
 
     def cancel(self) -> None:
         """Abort any upgrade in progress, because the instance is stopping."""
@@ -349,65 +375,69 @@ class Upgrading:
 
     # After the upgrade
 
-    def ended(self) -> None:
+    def on_drained(self) -> None:
         """Exit now that our workers have drained, unless our parent needs this process to stay."""
         successor, predecessor = self._successor, self.predecessor
         if successor is not None:
             successor.channel.send("drained")
-        if successor is None or not self._instance.stays:
-            self._instance.finish(0)
+        if successor is None or not self._instance.stay_alive:
+            self._instance.set_exit_status(0)
         elif predecessor is not None:
             self.predecessor = None
             predecessor.send("heir", [successor.channel.fileno()], pid=successor.pid)
 
-    def _adopt(self, child: Child, pid: int, way: int) -> None:
+    def _adopt_successor(self, child: Child, pid: int, fd: int) -> None:
         """Adopt our successor's successor, so that at most two supervisors stay alive."""
-        sock = socket.socket(fileno=way)
+        sock = socket.socket(fileno=fd)
         try:
-            adopt_orphans(True)
+            set_subreaper(True)
             self._successor = Child(
-                "the new supervisor", [], self._on_message, self._ended, adopted=(Forked(pid), sock)
+                "the new supervisor",
+                [],
+                self._on_message,
+                self._on_child_exit,
+                adopted=(ForkedProcess(pid), sock),
             )
         except OSError:  # It has exited. Our successor will exit too, with the same status.
             sock.close()
             return
-        self._leaving = child
+        self._old_successor = child
         child.channel.send("end")
 
-    def pass_on(self, kind: str) -> None:
+    def forward_signal(self, kind: str) -> None:
         """Forward a signal to our successor, as a message of type `kind`."""
         if self._successor is not None:
             self._successor.channel.send(kind)
 
-    def pass_on_upgrade(self) -> None:
+    def forward_upgrade_signal(self) -> None:
         """Forward SIGUSR2 as a signal, because another build may have no message for it."""
         if self._successor is not None:
             os.kill(self._successor.pid, signal.SIGUSR2)
 
     # Replies
 
-    def _answer_all(self, error: str) -> None:
-        asked, self._asked = self._asked, []
-        for number in asked or ([0] if error else []):
-            self._answer(number, error)
+    def _respond_to_all(self, error: str) -> None:
+        request_ids, self._request_ids = self._request_ids, []
+        for request_id in request_ids or ([0] if error else []):
+            self._respond(request_id, error)
 
-    def _answer(self, number: int, error: str) -> None:
-        controller, program = self._instance.controller, self._instance.program
-        if controller is not None and controller.welcomed:
-            pid = 0 if program is None else program.pid
+    def _respond(self, request_id: int, error: str) -> None:
+        controller, child_process = self._instance.controller, self._instance.new_supervisor
+        if controller is not None and controller.is_initialized:
+            pid = 0 if child_process is None else child_process.pid
             at = datetime.now(UTC).timestamp()
-            controller.channel.send("upgraded", id=number, error=error, at=at, pid=pid)
+            controller.channel.send("upgraded", id=request_id, error=error, at=at, pid=pid)
 
 
-def _run(words: list[str]) -> subprocess.CompletedProcess[str]:
-    with signals_held_back():
+def _run_subprocess(args: list[str]) -> subprocess.CompletedProcess[str]:
+    with block_signals():
         return subprocess.run(
-            words,
+            args,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=TRY_SECONDS,
-            env=environment(),
+            timeout=PREFLIGHT_TIMEOUT_S,
+            env=child_environment(),
             check=False,
         )

@@ -6,31 +6,31 @@ import functools
 import logging
 from typing import TYPE_CHECKING
 
-from lb.ipc import channel as link
+from lb.ipc import channel
 from lb.ipc.channel import Message
-from lb.supervisor.children import Child, ChildStage, say_end, say_no_process
-from lb.supervisor.state import Instance, Phase, Slot
+from lb.supervisor.children import Child, ChildStage, log_child_exit, retry_spawn_later
+from lb.supervisor.state import InstanceState, Phase, WorkerSlot
 
 if TYPE_CHECKING:
     from lb.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
-LEND_AFTER = 1.0  # seconds before another worker accepts on a missing worker's sockets
-STARTABLE = (Phase.SERVING, Phase.STARTING, Phase.GRACE, Phase.TAKING)
+LEND_DELAY_S = 1.0  # seconds before another worker accepts on a missing worker's sockets
+STARTABLE = (Phase.SERVING, Phase.STARTING, Phase.GRACE, Phase.TAKING_OVER)
 
 
-class Workers:
+class WorkerManager:
     """Manages the worker process of every slot."""
 
-    def __init__(self, instance: Instance, supervisor: Supervisor) -> None:
+    def __init__(self, instance: InstanceState, supervisor: Supervisor) -> None:
         self._instance = instance
         self._supervisor = supervisor
         self._announced = False
 
     # Starting and exiting
 
-    def start(self, slot: Slot) -> None:
+    def start(self, slot: WorkerSlot) -> None:
         instance = self._instance
         if instance.phase not in STARTABLE or slot.worker is not None:
             return
@@ -39,12 +39,12 @@ class Workers:
                 f"worker {slot.number}",
                 ["lb.proxy.worker", "--slot", str(slot.number)],
                 lambda child, message, fds: self._on_message(slot, child, message, fds),
-                lambda child: self._ended(slot, child),
+                lambda child: self._on_exit(slot, child),
                 instance.fork_server.start,
             )
         except OSError as error:
-            say_no_process(instance.loop, functools.partial(self.start, slot), error)
-        self._plan_lending(slot, LEND_AFTER)
+            retry_spawn_later(instance.loop, functools.partial(self.start, slot), error)
+        self._schedule_socket_loan(slot, LEND_DELAY_S)
 
     def start_missing(self) -> None:
         """Start a worker in every empty slot."""
@@ -52,143 +52,143 @@ class Workers:
             if slot.worker is None:
                 self.start(slot)
 
-    def _ended(self, slot: Slot, child: Child) -> None:
+    def _on_exit(self, slot: WorkerSlot, child: Child) -> None:
         instance = self._instance
         slot.worker = None
-        if instance.phase in (Phase.DRAINING, Phase.ENDING):
-            self._supervisor.worker_gone()
+        if instance.phase in (Phase.DRAINING, Phase.EXITING):
+            self._supervisor.on_worker_exit()
             return
-        if instance.phase is Phase.TAKING:
-            self._supervisor.failed_to_take_over(f"its {child.name} {child.end_in_words()}")
+        if instance.phase is Phase.TAKING_OVER:
+            self._supervisor.on_takeover_failure(f"its {child.name} {child.describe_exit()}")
             return
-        wait = slot.backoff.wait_after(instance.loop.time() - child.started)
-        say_end(child, wait, slot.backoff)
+        wait = slot.backoff.next_delay(instance.loop.time() - child.started)
+        log_child_exit(child, wait, slot.backoff)
         slot.restarts += 1
         for other in instance.slots:
             if other.borrower == slot.number:
                 other.borrower = None
-                self._plan_lending(other, 0.0)
-        self._plan_lending(slot, LEND_AFTER)
+                self._schedule_socket_loan(other, 0.0)
+        self._schedule_socket_loan(slot, LEND_DELAY_S)
         instance.loop.call_later(wait, self.start, slot)
-        self._supervisor.tell_workers()
+        self._supervisor.report_workers()
 
     # Messages from workers
 
-    def _on_message(self, slot: Slot, child: Child, message: Message, fds: list[int]) -> None:
+    def _on_message(self, slot: WorkerSlot, child: Child, message: Message, fds: list[int]) -> None:
         assert not fds, "internal error: a worker sent file descriptors"
         match message["kind"]:
             case "hello":
-                if not self._supervisor.refused(child, message):
-                    child.standing = ChildStage.GREETED
-                    self._supervisor.tell_workers()
-                    if self._instance.edition is not None:
-                        self._welcome(slot, child)
+                if not self._supervisor.reject_other_build(child, message):
+                    child.stage = ChildStage.CONNECTED
+                    self._supervisor.report_workers()
+                    if self._instance.snapshot_fd is not None:
+                        self._send_initial_state(slot, child)
             case "beat":
-                self._supervisor.on_beat(child, message)
+                self._supervisor.on_heartbeat(child, message)
             case "serving":
-                child.standing = ChildStage.SERVING
-                self._take_back(slot)
-                self._supervisor.tell_workers()
-                self.say_serving()
+                child.stage = ChildStage.SERVING
+                self._reclaim_sockets(slot)
+                self._supervisor.report_workers()
+                self.announce_serving()
             case kind:
                 log.error(
                     "%s sent an unknown message type %r to the supervisor process", child.name, kind
                 )
 
-    def say_serving(self) -> None:
+    def announce_serving(self) -> None:
         """Announce, only once, that all workers are serving."""
-        if self._announced or self._instance.phase is Phase.TAKING:
+        if self._announced or self._instance.phase is Phase.TAKING_OVER:
             return
-        if all(slot.serving for slot in self._instance.slots):
+        if all(slot.serving_worker for slot in self._instance.slots):
             self._announced = True
-            log.info("%s", self.in_words())
-            self._supervisor.all_serve()
+            log.info("%s", self.format_status())
+            self._supervisor.on_workers_ready()
 
-    def in_words(self) -> str:
+    def format_status(self) -> str:
         """Return a status line with the listen addresses and the number of workers."""
         count = len(self._instance.slots)
-        where = ", ".join(self._instance.sockets.listeners()) or "no address"
-        return f"serving on {where} with {count} worker{'' if count == 1 else 's'}"
+        addresses = ", ".join(self._instance.sockets.listeners()) or "no address"
+        return f"serving on {addresses} with {count} worker{'' if count == 1 else 's'}"
 
     # Messages to workers
 
-    def welcome_all(self) -> None:
+    def initialize_all(self) -> None:
         """Initialise the workers that started before the first config snapshot existed."""
         for slot in self._instance.slots:
-            if slot.worker is not None and slot.worker.standing is ChildStage.GREETED:
-                self._welcome(slot, slot.worker)
+            if slot.worker is not None and slot.worker.stage is ChildStage.CONNECTED:
+                self._send_initial_state(slot, slot.worker)
 
-    def _welcome(self, slot: Slot, child: Child) -> None:
+    def _send_initial_state(self, slot: WorkerSlot, child: Child) -> None:
         instance = self._instance
-        assert instance.edition is not None, "internal error: no config is loaded"
-        child.standing = ChildStage.WELCOMED
+        assert instance.snapshot_fd is not None, "internal error: no config is loaded"
+        child.stage = ChildStage.INITIALIZED
         child.channel.send(
             "welcome",
-            [slot.metrics, instance.edition, instance.tables],
+            [slot.metrics, instance.snapshot_fd, instance.tables],
             slot=slot.number,
             workers=len(instance.slots),
             drain=instance.drain,
             log=instance.log,
             stopping=instance.phase is Phase.GRACE,
         )
-        self._deal(slot, slot.number, instance.sockets.listeners())
-        self.connect(slot)
+        self._send_sockets(slot, slot.number, instance.sockets.listeners())
+        self.connect_to_controller(slot)
 
-    def connect(self, slot: Slot) -> None:
+    def connect_to_controller(self, slot: WorkerSlot) -> None:
         """Create a new socket pair between the controller and a slot's worker."""
         controller, worker = self._instance.controller, slot.worker
-        if controller is None or not controller.welcomed:
+        if controller is None or not controller.is_initialized:
             return
-        if worker is None or not worker.welcomed:
+        if worker is None or not worker.is_initialized:
             return
-        ours, theirs = link.make_stream()
+        ours, theirs = channel.make_stream()
         with ours, theirs:
             controller.channel.send("link", [ours.fileno()], slot=slot.number)
             worker.channel.send("link", [theirs.fileno()])
 
-    def settle(self) -> None:
+    def send_settings(self) -> None:
         """Send the settings that are not part of the config snapshot."""
         for worker in self._instance.workers():
             worker.channel.send("settings", drain=self._instance.drain, log=self._instance.log)
 
-    def pass_edition(self) -> None:
+    def send_snapshot(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
-        edition = self._instance.edition
-        assert edition is not None, "internal error: no config is loaded"
+        snapshot_fd = self._instance.snapshot_fd
+        assert snapshot_fd is not None, "internal error: no config is loaded"
         for worker in self._instance.workers():
-            if worker.welcomed:
-                worker.channel.send("edition", [edition])
+            if worker.is_initialized:
+                worker.channel.send("edition", [snapshot_fd])
 
-    def forget(self, addresses: list[str], given: list[str]) -> None:
-        """Make the workers close removed listeners. The service manager keeps `given` open."""
+    def close_listeners(self, addresses: list[str], activated: list[str]) -> None:
+        """Make the workers close removed listeners. The service manager keeps `activated` open."""
         for worker in self._instance.workers():
-            if worker.welcomed:
-                worker.channel.send("forget", addresses=addresses, given=given, slots=None)
+            if worker.is_initialized:
+                worker.channel.send("forget", addresses=addresses, given=activated, slots=None)
 
-    def close_queues(self, slots: range) -> None:
+    def close_accept_queues(self, slots: range) -> None:
         """Permanently close the accept queues of slots that the other supervisor does not have."""
         if slots:
-            addresses, numbers = self._own_queues(), list(slots)
+            addresses, numbers = self._per_slot_addresses(), list(slots)
             for number in numbers:
                 # Otherwise no worker would empty its queue.
-                self._lend(self._instance.slots[number])
+                self._lend_sockets(self._instance.slots[number])
             for worker in self._instance.workers():
-                if worker.welcomed:
+                if worker.is_initialized:
                     worker.channel.send("forget", addresses=addresses, given=[], slots=numbers)
 
     def drain(self) -> None:
         """Drain the serving workers, and kill those that are not serving yet."""
         for slot in self._instance.slots:
-            if slot.serving is None:
-                self._lend(slot)  # Otherwise its queued connections would be reset.
+            if slot.serving_worker is None:
+                self._lend_sockets(slot)  # Otherwise its queued connections would be reset.
         for worker in self._instance.workers():
-            if worker.serving:
-                followed = self._instance.sockets.theirs
+            if worker.is_serving:
+                followed = self._instance.sockets.foreign_owned
                 worker.channel.send("drain", seconds=self._instance.drain, followed=followed)
             else:
                 worker.kill()
 
-    def replace(self, slot: Slot) -> None:
+    def kill_hung_worker(self, slot: WorkerSlot) -> None:
         """Kill an unresponsive worker, so that it is restarted."""
         if slot.worker is not None:
             log.error(
@@ -198,54 +198,58 @@ class Workers:
 
     # Accept queues
 
-    def deal(self, addresses: list[str]) -> None:
+    def distribute_sockets(self, addresses: list[str]) -> None:
         """Pass the sockets of new addresses to the workers."""
         for slot in self._instance.slots:
-            self._deal(slot, slot.number, addresses)
+            self._send_sockets(slot, slot.number, addresses)
             if slot.borrower is not None:
-                self._deal(slot, slot.borrower, addresses)
+                self._send_sockets(slot, slot.borrower, addresses)
 
-    def _deal(self, slot: Slot, to: int, addresses: list[str]) -> None:
+    def _send_sockets(self, slot: WorkerSlot, to: int, addresses: list[str]) -> None:
         """Pass a slot's sockets to the worker in slot `to`, which may be a different slot."""
         worker = self._instance.slots[to].worker
-        if worker is None or not worker.welcomed:
+        if worker is None or not worker.is_initialized:
             return
-        held = self._instance.sockets.held
-        for start in range(0, len(addresses), link.MESSAGE_FDS_MAX):
-            some = addresses[start : start + link.MESSAGE_FDS_MAX]
+        bound = self._instance.sockets.bound
+        for start in range(0, len(addresses), channel.MESSAGE_FDS_MAX):
+            batch = addresses[start : start + channel.MESSAGE_FDS_MAX]
             worker.channel.send(
                 "sockets",
-                [held[address].of(slot.number).fileno() for address in some],
-                open=[[address, slot.number] for address in some],
+                [bound[address].for_slot(slot.number).fileno() for address in batch],
+                open=[[address, slot.number] for address in batch],
             )
 
-    def _plan_lending(self, slot: Slot, wait: float) -> None:
+    def _schedule_socket_loan(self, slot: WorkerSlot, wait: float) -> None:
         if slot.lend_timer is None and slot.borrower is None:
-            slot.lend_timer = self._instance.loop.call_later(wait, self._lend, slot)
+            slot.lend_timer = self._instance.loop.call_later(wait, self._lend_sockets, slot)
 
-    def _lend(self, slot: Slot) -> None:
+    def _lend_sockets(self, slot: WorkerSlot) -> None:
         """Let another worker accept on a slot's sockets, unless its own worker is now serving."""
         if slot.lend_timer is not None:
             slot.lend_timer.cancel()
             slot.lend_timer = None
-        if slot.serving is not None or slot.borrower is not None or not self._own_queues():
+        if (
+            slot.serving_worker is not None
+            or slot.borrower is not None
+            or not self._per_slot_addresses()
+        ):
             return
         slots = self._instance.slots
-        able = [each.number for each in slots if each.serving is not None]
-        if not able:
-            self._plan_lending(slot, LEND_AFTER)
+        serving = [each.number for each in slots if each.serving_worker is not None]
+        if not serving:
+            self._schedule_socket_loan(slot, LEND_DELAY_S)
             return
-        taken = [each.borrower for each in slots]
-        slot.borrower = min(able, key=lambda number: (taken.count(number), number))
+        borrowers = [each.borrower for each in slots]
+        slot.borrower = min(serving, key=lambda number: (borrowers.count(number), number))
         log.warning(
             "worker %d is temporarily accepting connections for worker %d",
             slot.borrower,
             slot.number,
         )
-        self._deal(slot, slot.borrower, self._own_queues())
-        self._supervisor.tell_workers()
+        self._send_sockets(slot, slot.borrower, self._per_slot_addresses())
+        self._supervisor.report_workers()
 
-    def _take_back(self, slot: Slot) -> None:
+    def _reclaim_sockets(self, slot: WorkerSlot) -> None:
         """Stop lending a slot's sockets, now that its own worker is serving."""
         if slot.lend_timer is not None:
             slot.lend_timer.cancel()
@@ -256,7 +260,7 @@ class Workers:
                 borrower.channel.send("return", slot=slot.number)
             slot.borrower = None
 
-    def _own_queues(self) -> list[str]:
+    def _per_slot_addresses(self) -> list[str]:
         """Return the addresses that have one accept queue per slot. The others need no lending."""
         sockets = self._instance.sockets
-        return [address for address in sockets.listeners() if not sockets.held[address].shared]
+        return [address for address in sockets.listeners() if not sockets.bound[address].shared]

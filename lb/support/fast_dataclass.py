@@ -24,17 +24,17 @@ else:
 
     def replace(value: Any, /, **changes: Any) -> Any:
         """Like `dataclasses.replace`, for classes whose fields are all positional."""
-        kind = type(value)
-        fields_of, places = _fields(kind)
+        cls = type(value)
+        fields_of, positions = _fields(cls)
         fields = [*fields_of(value)]
         for name, new in changes.items():
-            fields[places[name]] = new
-        return kind(*fields)
+            fields[positions[name]] = new
+        return cls(*fields)
 
     @cache
-    def _fields(kind: type) -> tuple[attrgetter, dict[str, int]]:
-        names = kind.__match_args__
-        assert len(names) == len(dataclasses.fields(kind)) > 1, (
+    def _fields(cls: type) -> tuple[attrgetter, dict[str, int]]:
+        names = cls.__match_args__
+        assert len(names) == len(dataclasses.fields(cls)) > 1, (
             "internal error: a dataclass field has no place"
         )
-        return attrgetter(*names), {name: place for place, name in enumerate(names)}
+        return attrgetter(*names), {name: position for position, name in enumerate(names)}

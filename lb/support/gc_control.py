@@ -16,15 +16,17 @@ from typing import Final
 
 YOUNG_OBJECTS: Final = 5_000  # Objects per young collection, which takes about 0.5 ms.
 NEVER: Final = 1 << 30
-LOOKS_MAX: Final = 1_000  # Young collections before their survivors are collected too.
+YOUNG_COLLECTIONS_MAX: Final = 1_000  # Young collections before their survivors are collected too.
 
 _lock = threading.Lock()
 _pauses: set[object] = set()
-_usual: list[tuple[int, int, int]] = []  # Saved thresholds, one per active `young_only` block.
+_saved_thresholds: list[
+    tuple[int, int, int]
+] = []  # Saved thresholds, one per active `gc_young_only` block.
 
 
 @contextmanager
-def no_collections() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Disable the collector until this block and all such blocks in other threads have ended."""
     pause = object()
     with _lock:
@@ -40,22 +42,22 @@ def no_collections() -> Iterator[None]:
 
 
 @contextmanager
-def young_only() -> Iterator[None]:
+def gc_young_only() -> Iterator[None]:
     """
     Collect only the youngest generation during the block, in small batches.
 
     Survivors move to an older generation, and those that cannot be part of a cycle are untracked.
     """
     # If blocks keep overlapping, nothing else would ever collect generation 1.
-    if _usual and gc.get_count()[1] > LOOKS_MAX:
+    if _saved_thresholds and gc.get_count()[1] > YOUNG_COLLECTIONS_MAX:
         gc.collect(1)
     with _lock:
-        _usual.append(_usual[-1] if _usual else gc.get_threshold())
+        _saved_thresholds.append(_saved_thresholds[-1] if _saved_thresholds else gc.get_threshold())
         gc.set_threshold(YOUNG_OBJECTS, NEVER, NEVER)
     try:
         yield
     finally:
         with _lock:
-            usual = _usual.pop()
-            if not _usual:
-                gc.set_threshold(*usual)
+            thresholds = _saved_thresholds.pop()
+            if not _saved_thresholds:
+                gc.set_threshold(*thresholds)

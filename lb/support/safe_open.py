@@ -11,21 +11,21 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-_NOW: Final = os.O_NONBLOCK | os.O_NOCTTY  # The path may be a FIFO or a terminal.
+_NONBLOCK_FLAGS: Final = os.O_NONBLOCK | os.O_NOCTTY  # The path may be a FIFO or a terminal.
 OUTPUTS: Final = ("/proc/self/fd/1", "/proc/self/fd/2")  # Logs may be redirected to a file.
 OPEN_ATTEMPTS_MAX: Final = 3  # A deploy may replace a file between opening and checking it.
 _DELETED: Final = " (deleted)"  # The kernel appends this to the path of an unlinked file.
 _SEPARATORS: Final = ".-_~ #"  # Between a file's name and the suffix of a copy.
 _ROTATION: Final = re.compile(r"[._-][0-9]")
 
-Identity = tuple[int, int]  # device and inode
+FileId = tuple[int, int]  # device and inode
 
-_public_only: set[str] = set()  # See `require_public`.
+_public_only: set[str] = set()  # See `set_public_only_files`.
 
 
-def require_public(names: Iterable[str]) -> None:
+def set_public_only_files(names: Iterable[str]) -> None:
     """
-    Make `read_named` refuse these files, in this process, whenever they are not public.
+    Make `read_regular_file` refuse these files, in this process, whenever they are not public.
 
     Plugins reread the files that they serve, so checking a rollout's files once is not enough:
     a symlink to a key could replace one later. Each call replaces the previous names.
@@ -34,15 +34,15 @@ def require_public(names: Iterable[str]) -> None:
     _public_only.update(names)
 
 
-def read_named(
+def read_regular_file(
     name: str | os.PathLike[str],
     bytes_max: int,
-    judge: Callable[[os.stat_result], None] | None = None,
+    validate: Callable[[os.stat_result], None] | None = None,
 ) -> bytes:
     """
     Read up to `bytes_max + 1` bytes of a file, so that the caller can detect an oversized one.
 
-    `judge` is called with the status of the opened file, and may raise to reject it.
+    `validate` is called with the status of the opened file, and may raise to reject it.
 
     Raises:
         OSError: The file is unreadable or not a regular file. A FIFO would block until it is
@@ -53,59 +53,66 @@ def read_named(
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
     if not stat.S_ISREG(mode):
         raise OSError(errno.EINVAL, "is not a regular file")
-    with open(name, "rb", opener=_open_now) as file:
-        if judge is not None:  # Check the opened file, because the path may have changed.
-            judge(os.fstat(file.fileno()))
+    with open(name, "rb", opener=_open_nonblocking) as file:
+        if validate is not None:  # Check the opened file, because the path may have changed.
+            validate(os.fstat(file.fileno()))
         if os.fspath(name) in _public_only:
-            judge_public(file.fileno())
+            check_world_readable(file.fileno())
         return file.read(bytes_max + 1)
 
 
-def read_public(name: str | os.PathLike[str], bytes_max: int) -> bytes:
-    """Read a file like `read_named`, but raise PermissionError unless it is world-readable."""
-    with open(name, "rb", opener=_open_now) as file:
-        judge_public(file.fileno())
+def read_public_file(name: str | os.PathLike[str], bytes_max: int) -> bytes:
+    """
+    Read a file like `read_regular_file`, but raise PermissionError unless it is world-readable.
+    """
+    with open(name, "rb", opener=_open_nonblocking) as file:
+        check_world_readable(file.fileno())
         return file.read(bytes_max + 1)
 
 
-def judge_public(fd: int) -> None:
+def check_world_readable(fd: int) -> None:
     """
     Raise PermissionError unless every user of this machine can read an open file.
 
     The check uses the descriptor, because the path may refer to another file by now.
     """
-    found, place = os.fstat(fd), place_of(fd)
-    if not stat.S_ISREG(found.st_mode):
+    info, real_path = os.fstat(fd), fd_path(fd)
+    if not stat.S_ISREG(info.st_mode):
         raise OSError(errno.EINVAL, "is not a regular file")
     if not (
-        found.st_mode & stat.S_IROTH
-        and not _is_generated(fd, found)
+        info.st_mode & stat.S_IROTH
+        and not _is_pseudo_file(fd, info)
         # Modes prove nothing unless this path leads to the file. It does not for a memfd, a deleted
         # file or another mount namespace, all of which the daemon can reach through /proc.
-        and _identity(place) == (found.st_dev, found.st_ino)
-        and all(os.stat(each).st_mode & stat.S_IXOTH for each in Path(place).parents)
+        and _file_id(real_path) == (info.st_dev, info.st_ino)
+        and all(os.stat(each).st_mode & stat.S_IXOTH for each in Path(real_path).parents)
     ):
         raise PermissionError(errno.EACCES, "the file is not world-readable")
 
 
-def _is_generated(fd: int, found: os.stat_result) -> bool:
+def _is_pseudo_file(fd: int, info: os.stat_result) -> bool:
     """Whether the kernel generates a file's content (procfs, sysfs), often for each reader."""
-    nominal = found.st_size in (0, os.sysconf("SC_PAGE_SIZE"))
-    return nominal and not found.st_blocks and not os.fstatvfs(fd).f_blocks
+    nominal = info.st_size in (0, os.sysconf("SC_PAGE_SIZE"))
+    return nominal and not info.st_blocks and not os.fstatvfs(fd).f_blocks
 
 
-def open_below(
-    folder: str, name: str, *, links: bool = False, public: bool = False, barred: Sequence[str] = ()
+def open_beneath(
+    directory: str,
+    name: str,
+    *,
+    links: bool = False,
+    public: bool = False,
+    private: Sequence[str] = (),
 ) -> int:
     """
-    Open a file under `folder` for serving to untrusted clients, and return its descriptor.
+    Open a file under `directory` for serving to untrusted clients, and return its descriptor.
 
     Args:
-        folder: The directory, which may itself be a symlink.
+        directory: The directory, which may itself be a symlink.
         name: A relative path without `..`.
         links: Allow symlinks that lead outside the directory.
         public: Require the file to be world-readable.
-        barred: Absolute paths of files and directories that are never served; see `_is_barred`.
+        private: Absolute paths of files and directories that are never served; see `_is_private`.
 
     Raises:
         FileNotFoundError: The file is missing, outside the directory, barred, not a regular file,
@@ -114,18 +121,18 @@ def open_below(
         PermissionError: The file is unreadable, or `public` is set and it is not world-readable.
     """
     for _ in range(OPEN_ATTEMPTS_MAX):
-        root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         try:
-            top = place_of(root)
-            fd = os.open(name, os.O_RDONLY | _NOW, dir_fd=root)
+            root_path = fd_path(root)
+            fd = os.open(name, os.O_RDONLY | _NONBLOCK_FLAGS, dir_fd=root)
         finally:
             os.close(root)
         try:
-            place = place_of(fd)
-            if not place.endswith(_DELETED) or os.fstat(fd).st_nlink:
-                _check_servable(fd, place, "/" if links else top, barred)
+            real_path = fd_path(fd)
+            if not real_path.endswith(_DELETED) or os.fstat(fd).st_nlink:
+                _check_servable(fd, real_path, "/" if links else root_path, private)
                 if public:
-                    judge_public(fd)
+                    check_world_readable(fd)
                 return fd
         except OSError:
             os.close(fd)
@@ -134,58 +141,60 @@ def open_below(
     raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
 
 
-def _check_servable(fd: int, place: str, top: str, barred: Sequence[str]) -> None:
-    found = os.fstat(fd)
-    if not _is_at(place, top) or _is_barred(place, (found.st_dev, found.st_ino), barred):
+def _check_servable(fd: int, real_path: str, root_path: str, private: Sequence[str]) -> None:
+    info = os.fstat(fd)
+    if not _is_within(real_path, root_path) or _is_private(
+        real_path, (info.st_dev, info.st_ino), private
+    ):
         raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
-    if stat.S_ISDIR(found.st_mode):
+    if stat.S_ISDIR(info.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
-    if not stat.S_ISREG(found.st_mode) or _is_generated(fd, found):
+    if not stat.S_ISREG(info.st_mode) or _is_pseudo_file(fd, info):
         raise FileNotFoundError(errno.ENOENT, "is not a regular file")
 
 
-def place_of(fd: int) -> str:
+def fd_path(fd: int) -> str:
     """Return the real path of an open file."""
     return os.readlink(f"/proc/self/fd/{fd}")
 
 
-def name_within(folder: str, fd: int) -> str:
-    """Return an open file's path without symlinks: relative to `folder` if inside it."""
-    return place_of(fd).removeprefix(os.path.realpath(folder).rstrip("/") + "/")
+def relative_fd_path(directory: str, fd: int) -> str:
+    """Return an open file's path without symlinks: relative to `directory` if inside it."""
+    return fd_path(fd).removeprefix(os.path.realpath(directory).rstrip("/") + "/")
 
 
-def _is_at(place: str, top: str) -> bool:
-    """Whether the path `place` is `top` or is inside it."""
-    return place == top or place.startswith(top.rstrip("/") + "/")
+def _is_within(real_path: str, root_path: str) -> bool:
+    """Whether the path `real_path` is `root_path` or is inside it."""
+    return real_path == root_path or real_path.startswith(root_path.rstrip("/") + "/")
 
 
-def _is_barred(place: str, identity: Identity, barred: Sequence[str]) -> bool:
+def _is_private(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
     """
-    Whether the open file at `place` is one of `barred`, is inside one, or is a copy of one.
+    Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
 
     The paths are resolved now, because a deploy may have swapped a symlink since the config was
     loaded. Comparing inodes also covers hard links and bind mounts. The last segment of a path may
     be a glob pattern.
     """
-    if not barred:
+    if not private:
         return False
-    above = [_identity(each) for each in Path(place).parents]
-    inside = {identity, *above} - {None}
-    name = os.path.basename(place).removeprefix("#")
-    for each in barred:
-        if _identity(each) in inside:
+    parent_ids = [_file_id(each) for each in Path(real_path).parents]
+    inside = {identity, *parent_ids} - {None}
+    name = os.path.basename(real_path).removeprefix("#")
+    for each in private:
+        if _file_id(each) in inside:
             return True
-        for path in _with_target(each):
+        for path in _path_and_link_target(each):
             directory, _, original = path.rpartition("/")
-            rotated = _is_rotated(name, original)  # logrotate may move it to a subdirectory.
-            if (rotated or _is_copy(name, original)) and (
-                _identity(directory or "/") in (inside if rotated else inside & {*above[:1]})
+            rotated = _is_rotated_name(name, original)  # logrotate may move it to a subdirectory.
+            if (rotated or _is_backup_name(name, original)) and (
+                _file_id(directory or "/") in (inside if rotated else inside & {*parent_ids[:1]})
             ):
                 return True
     return False
 
 
-def _with_target(path: str) -> tuple[str, ...]:
+def _path_and_link_target(path: str) -> tuple[str, ...]:
     """Return a path and, if it is a symlink, the path of its target."""
     if not os.path.islink(path):
         return (path,)
@@ -194,16 +203,16 @@ def _with_target(path: str) -> tuple[str, ...]:
     return (target, target.rstrip("0123456789.-_")) if path in OUTPUTS else (path, target)
 
 
-def _is_copy(name: str, original: str) -> bool:
+def _is_backup_name(name: str, original: str) -> bool:
     """Whether `name` is `original`, or that with a suffix, as in "lb.toml.old" and "lb.toml~"."""
     if not original:
         return False
     if name.startswith(original):
         return name[len(original) : len(original) + 1] in _SEPARATORS
-    return any(sign in original for sign in "*?[") and fnmatchcase(name, original)
+    return any(char in original for char in "*?[") and fnmatchcase(name, original)
 
 
-def _is_rotated(name: str, original: str) -> bool:
+def _is_rotated_name(name: str, original: str) -> bool:
     """Whether `name` is `original` with a number or date: "a.log.2.gz" or "a-20260101.log"."""
     if not original:
         return False
@@ -219,15 +228,15 @@ def _is_rotated(name: str, original: str) -> bool:
     )
 
 
-def _identity(path: str | os.PathLike[str]) -> Identity | None:
+def _file_id(path: str | os.PathLike[str]) -> FileId | None:
     try:
-        found = os.stat(path)
+        info = os.stat(path)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return info.st_dev, info.st_ino
 
 
-def excuse(error: OSError) -> str:
+def describe_read_error(error: OSError) -> str:
     """Describe why a file cannot be read, for an error message."""
     match error:
         case FileNotFoundError():
@@ -240,5 +249,5 @@ def excuse(error: OSError) -> str:
             return f"cannot be read: {error.strerror or error}"
 
 
-def _open_now(name: str, flags: int) -> int:
-    return os.open(name, flags | _NOW)
+def _open_nonblocking(name: str, flags: int) -> int:
+    return os.open(name, flags | _NONBLOCK_FLAGS)

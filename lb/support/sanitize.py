@@ -19,21 +19,22 @@ _UNSAFE: Final = (
 
 
 @cache
-def _unsafe() -> re.Pattern[str]:
+def _unsafe_pattern() -> re.Pattern[str]:
     """Compile the pattern lazily, because that takes a tenth of the run time of `lb status`."""
     return re.compile(_UNSAFE)
 
 
-def printable(text: str) -> str:
+def sanitize(text: str) -> str:
     """Escape every character in `text` that could break a line or control a terminal."""
     if text.isascii() and text.isprintable():
         return text  # Fast path for the common case.
-    return _unsafe().sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+    return _unsafe_pattern().sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def as_json(plain: Any, indent: int | None = None) -> str:
-    """Serialise to JSON, writing the characters that `printable` escapes as JSON escapes."""
-    text = json.dumps(plain, indent=indent, ensure_ascii=False)
+def to_safe_json(value: Any, indent: int | None = None) -> str:
+    """Serialise to JSON, writing the characters that `sanitize` escapes as JSON escapes."""
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
     return "\n".join(
-        _unsafe().sub(lambda match: json.dumps(match[0])[1:-1], line) for line in text.split("\n")
+        _unsafe_pattern().sub(lambda match: json.dumps(match[0])[1:-1], line)
+        for line in text.split("\n")
     )

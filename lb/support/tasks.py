@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-AGAIN_SECONDS = 1.0  # Delay before a failed task is restarted.
+RESTART_DELAY_S = 1.0  # Delay before a failed task is restarted.
 
-Chore = Callable[[], Coroutine[Any, Any, None]]
+TaskFactory = Callable[[], Coroutine[Any, Any, None]]
 
 
 class RestartingTasks:
@@ -21,17 +21,17 @@ class RestartingTasks:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._tasks: dict[asyncio.Task[None], Chore] = {}
+        self._tasks: dict[asyncio.Task[None], TaskFactory] = {}
         self._timers: set[asyncio.TimerHandle] = set()
         self._closed = False
 
-    def begin(self, chore: Chore) -> None:
-        """Start `chore`, which is not restarted if it returns. Does nothing after `close`."""
+    def start(self, factory: TaskFactory) -> None:
+        """Start `factory`, which is not restarted if it returns. Does nothing after `close`."""
         if self._closed:
             return
-        task = self._loop.create_task(chore())
-        self._tasks[task] = chore
-        task.add_done_callback(self._ended)
+        task = self._loop.create_task(factory())
+        self._tasks[task] = factory
+        task.add_done_callback(self._on_task_done)
 
     async def close(self) -> None:
         self._closed = True
@@ -42,13 +42,13 @@ class RestartingTasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        chore = self._tasks.pop(task)
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        factory = self._tasks.pop(task)
         if task.cancelled() or (error := task.exception()) is None:
             return
         self._loop.call_exception_handler(
-            {"message": f"{chore.__qualname__} failed; this is a bug", "exception": error}
+            {"message": f"{factory.__qualname__} failed; this is a bug", "exception": error}
         )
         if not self._closed:
             self._timers = {timer for timer in self._timers if timer.when() > self._loop.time()}
-            self._timers.add(self._loop.call_later(AGAIN_SECONDS, self.begin, chore))
+            self._timers.add(self._loop.call_later(RESTART_DELAY_S, self.start, factory))

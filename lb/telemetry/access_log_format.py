@@ -3,17 +3,17 @@ Access log formats: JSON, combined, or a custom template.
 
 This module does no I/O. It turns records into lines, in batches, after the requests have ended.
 Client-supplied data is escaped to ASCII, so that it cannot end a line or a field in any format (see
-`Format`).
+`LogFormat`).
 
 A template is text with fields in braces, such as
 
     {client} "{method} {path}" {status} {duration_ms} {header:user-agent}
 
 The fields are those of the JSON format, plus `endpoint` (the address of the last attempt), `time`
-and `protocol` (as in the combined format), `target` (path and query as sent), `body_out` (the
-body's part of `bytes_out`), `user_agent`, `referer` and `header:NAME`. `{{` and `}}` are literal
-braces. An empty or missing value is written as `-`. Values may contain spaces, so quote such
-fields.
+and `protocol` (as in the combined format), `redact_target` (path and query as sent), `body_out`
+(the body's part of `bytes_out`), `user_agent`, `referer` and `header:NAME`. `{{` and `}}` are
+literal braces. An empty or missing value is written as `-`. Values may contain spaces, so quote
+such fields.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ import orjson
 
 from lb.errors import OperatorError
 from lb.model import AccessLog
-from lb.renames import ACCESS_LOG_FIELDS, renamed
+from lb.renames import ACCESS_LOG_FIELDS, rename_message
 from lb.telemetry.fast_json_log import (
-    HIDDEN,
-    PLAIN,
+    REDACTED,
+    SAFE_BYTES,
     VERSIONS,
-    QuickLines,
-    Second,
+    FastJsonFormatter,
+    TimestampCache,
+    format_ms,
     iso_second,
-    millis,
 )
 from lb.telemetry.record import Record
 
-CUTS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
-CUT_TRIES_MAX = 4
-CUT_LINES_MAX = 256  # request header lines that are kept for a shortened log line
+TRUNCATE_LENGTHS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
+TRUNCATED_ATTEMPTS_MAX = 4
+TRUNCATED_HEADERS_MAX = 256  # request header lines that are kept for a shortened log line
 MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 # Unsafe ASCII characters and their escapes. The backslash must come first, because the other
 # escapes contain one.
 UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
 
 
-class Format(Protocol):
+class LogFormat(Protocol):
     r"""
     Formats records as lines. Each line contains exactly one newline, at its end.
 
@@ -60,17 +60,17 @@ class Format(Protocol):
     """
 
     @property
-    def wants_head(self) -> bool:
+    def needs_headers(self) -> bool:
         """Whether records must include the raw request headers."""
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return one line for each record."""
 
-    def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
+    def truncated_line(self, record: Record, max_bytes: int) -> bytes:
+        """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
 
 
-def make_format(settings: AccessLog, node: str, worker: int) -> Format:
+def make_format(settings: AccessLog, node: str, worker: int) -> LogFormat:
     """Return the formatter for `access_log.format`."""
     redaction = Redaction(settings.redact)
     match settings.format:
@@ -90,54 +90,54 @@ class Redaction:
         self.query = "query" in names
         self.headers = frozenset(names - {"query"})
 
-    def target(self, target: bytes) -> tuple[bytes, bytes]:
+    def redact_target(self, target: bytes) -> tuple[bytes, bytes]:
         path, _, query = target.partition(b"?")
-        return path, HIDDEN if query and self.query else query
+        return path, REDACTED if query and self.query else query
 
-    def header(self, name: str, value: bytes) -> bytes:
+    def redact_header(self, name: str, value: bytes) -> bytes:
         """Return a header's redacted value. Referer contains the previous page's query string."""
         if value and name in self.headers:
-            return HIDDEN
+            return REDACTED
         if name == "referer" and self.query:
-            path, mark, _ = value.partition(b"?")
-            return path + mark + HIDDEN if mark else path
+            path, separator, _ = value.partition(b"?")
+            return path + separator + REDACTED if separator else path
         return value
 
 
 class JsonFormat:
     """Writes one JSON object per line, with the fields in a fixed order."""
 
-    wants_head = False
+    needs_headers = False
 
     def __init__(self, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
         self._node = node
         self._worker = worker
-        self._quick = QuickLines(node, worker, hides_query=redaction.query)
+        self._fast = FastJsonFormatter(node, worker, redact_query=redaction.query)
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
-        lines = self._quick.lines(records)
+        lines = self._fast.lines(records)
         if b"" in lines:
             return [
-                line or self._careful_line(record)
+                line or self._format_escaped(record)
                 for line, record in zip(lines, records, strict=True)
             ]
         return lines
 
-    def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
-        return _shorten(self._careful_line, record, longest)
+    def truncated_line(self, record: Record, max_bytes: int) -> bytes:
+        """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
+        return _truncate_line(self._format_escaped, record, max_bytes)
 
-    def _careful_line(self, record: Record) -> bytes:
-        plain = {name: FIELDS[name](record) for name in JSON_FIELDS}
-        plain["node"], plain["worker"] = self._node, self._worker
+    def _format_escaped(self, record: Record) -> bytes:
+        entry = {name: FIELDS[name](record) for name in JSON_FIELDS}
+        entry["node"], entry["worker"] = self._node, self._worker
         if record.plugin:
-            plain["plugin"] = record.plugin
+            entry["plugin"] = record.plugin
         if record.cache:
-            plain["cache"] = record.cache
-        if plain["query"] and self._redaction.query:
-            plain["query"] = HIDDEN.decode()
-        return orjson.dumps(plain, option=orjson.OPT_APPEND_NEWLINE)
+            entry["cache"] = record.cache
+        if entry["query"] and self._redaction.query:
+            entry["query"] = REDACTED.decode()
+        return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
 class TextFormat:
@@ -146,7 +146,7 @@ class TextFormat:
     def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
         fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
-        self._readers: list[Callable[[Record], bytes]] = []
+        self._getters: list[Callable[[Record], bytes]] = []
         self._header_names: list[str] = []
         self._headers: dict[bytes, list[bytes]] = {}  # per-batch cache, as headers often repeat
         text = []
@@ -156,49 +156,49 @@ class TextFormat:
                 text.append(escape(fixed[name]))
             else:
                 text.append(b"%b")
-                self._readers.append(self._reader(name, header))
-        self._line_text = b"".join((*text, b"\n"))
-        self.wants_head = bool(self._header_names)
+                self._getters.append(self._field_getter(name, header))
+        self._template = b"".join((*text, b"\n"))
+        self.needs_headers = bool(self._header_names)
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
-        lines = [self._line(record) for record in records]
+        lines = [self._format_line(record) for record in records]
         self._headers.clear()  # The cached headers may contain secrets.
         return lines
 
-    def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
-        line = _shorten(self._line, record, longest)
+    def truncated_line(self, record: Record, max_bytes: int) -> bytes:
+        """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
+        line = _truncate_line(self._format_line, record, max_bytes)
         self._headers.clear()
         return line
 
-    def _line(self, record: Record) -> bytes:
-        values = [read(record) or b"-" for read in self._readers]
-        if b"".join(values).translate(None, PLAIN):
+    def _format_line(self, record: Record) -> bytes:
+        values = [read(record) or b"-" for read in self._getters]
+        if b"".join(values).translate(None, SAFE_BYTES):
             values = [escape(value) for value in values]
-        return self._line_text % tuple(values)
+        return self._template % tuple(values)
 
-    def _reader(self, name: str, header: str) -> Callable[[Record], bytes]:
+    def _field_getter(self, name: str, header: str) -> Callable[[Record], bytes]:
         redaction = self._redaction
         if name in {"header", *HEADER_FIELDS}:
             at = len(self._header_names)
             self._header_names.append(HEADER_FIELDS.get(name, header))
-            return lambda record: self._headers_in(record.octets)[at]
+            return lambda record: self._header_values(record.octets)[at]
         if name == "query":
-            return lambda record: redaction.target(record.target)[1]
+            return lambda record: redaction.redact_target(record.target)[1]
         if name == "target":
-            return lambda record: b"?".join(filter(None, redaction.target(record.target)))
-        if name in SENT_FIELDS:
-            return SENT_FIELDS[name]
+            return lambda record: b"?".join(filter(None, redaction.redact_target(record.target)))
+        if name in RAW_FIELDS:
+            return RAW_FIELDS[name]
         field = FIELDS[name]
-        return lambda record: _text_of(field(record))
+        return lambda record: _format_value(field(record))
 
-    def _headers_in(self, head: bytes) -> list[bytes]:
+    def _header_values(self, head: bytes) -> list[bytes]:
         """Return the redacted values of the request headers that the template uses."""
         found = self._headers.get(head)
         if found is None:
-            folded = head.lower()
+            lowered = head.lower()
             found = self._headers[head] = [
-                self._redaction.header(name, _header_in(head, folded, name.encode()))
+                self._redaction.redact_header(name, _find_header(head, lowered, name.encode()))
                 for name in self._header_names
             ]
         return found
@@ -235,14 +235,18 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
             )
         if name is not None and name not in TEMPLATE_FIELDS:
             if new := ACCESS_LOG_FIELDS.get(name):
-                raise OperatorError(renamed(name, new), f"write {{{new}}}")
-            near = get_close_matches(name, TEMPLATE_FIELDS, 1)
-            cure = f'did you mean "{near[0]}"?' if near else f"fields: {', '.join(TEMPLATE_FIELDS)}"
-            raise OperatorError(f'"{name}" is not a field of the access log', cure)
+                raise OperatorError(rename_message(name, new), f"write {{{new}}}")
+            matches = get_close_matches(name, TEMPLATE_FIELDS, 1)
+            suggestion = (
+                f'did you mean "{matches[0]}"?'
+                if matches
+                else f"fields: {', '.join(TEMPLATE_FIELDS)}"
+            )
+            raise OperatorError(f'"{name}" is not a field of the access log', suggestion)
         pieces.append((literal, name or "", (header or "").lower()))
     if not any(name for _, name, _ in pieces):
-        near = get_close_matches(text, ("json", "combined"), 1)
-        hint = f'did you mean "{near[0]}"?' if near else hint
+        matches = get_close_matches(text, ("json", "combined"), 1)
+        hint = f'did you mean "{matches[0]}"?' if matches else hint
         raise OperatorError(f'"{text}" is neither a format name nor a template with fields', hint)
     return pieces
 
@@ -255,15 +259,15 @@ def check_format(text: str) -> None:
 
 def escape(value: bytes) -> bytes:
     r"""Escape as `\xNN` every byte that could end a field or a line, or control a terminal."""
-    if not value.translate(None, PLAIN):
+    if not value.translate(None, SAFE_BYTES):
         return value
     for unsafe, escaped in UNSAFE_ASCII:
         if unsafe in value:
             value = value.replace(unsafe, escaped)
-    return _ascii(value).encode()
+    return _escape_non_ascii(value).encode()
 
 
-def _text_of(value: object) -> bytes:
+def _format_value(value: object) -> bytes:
     match value:
         case None:
             return b""
@@ -275,21 +279,21 @@ def _text_of(value: object) -> bytes:
             return str(value).encode()
 
 
-def _ascii(value: bytes) -> str:
+def _escape_non_ascii(value: bytes) -> str:
     # Decoding with this error handler would call it once per byte; encoding does not.
     return value.decode("latin-1").encode("ascii", "backslashreplace").decode()
 
 
-def _ms(seconds: float | None) -> float | None:
+def _to_ms(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds * 1e3, 3)
 
 
-def _iso(ended: float) -> str:
+def _iso_timestamp(ended: float) -> str:
     second = int(ended)
     return f"{iso_second(second).decode()}{int((ended - second) * 1e3):03}Z"
 
 
-_LAST: Final = Second()
+_LAST: Final = TimestampCache()
 
 
 def _combined_time(second: int) -> bytes:
@@ -301,49 +305,49 @@ def _combined_time(second: int) -> bytes:
     return _LAST.text
 
 
-def _tries(record: Record) -> list[dict[str, object]]:
+def _attempts_json(record: Record) -> list[dict[str, object]]:
     return [
         {"backend": key}
         | ({"endpoint": endpoint} if endpoint else {})
-        | {"duration_ms": _ms(seconds), "outcome": end}
+        | {"duration_ms": _to_ms(seconds), "outcome": end}
         for key, seconds, end, endpoint in record.tries
     ]
 
 
-def _tries_text(tries: Sequence[tuple[str, float, str, str]]) -> str:
-    return ",".join([f"{key}:{seconds * 1e3:.3f}:{end}" for key, seconds, end, _ in tries])
+def _format_attempts(attempts: Sequence[tuple[str, float, str, str]]) -> str:
+    return ",".join([f"{key}:{seconds * 1e3:.3f}:{end}" for key, seconds, end, _ in attempts])
 
 
-def _endpoint(record: Record) -> bytes:
+def _last_endpoint(record: Record) -> bytes:
     """Return the address of the last attempt. One backend may have several endpoints."""
     return (record.tries[-1][3] or record.tries[-1][0]).encode() if record.tries else b""
 
 
-# The value of each field, except on the fast path (`QuickLines`). The formatter fills in `node` and
-# `worker`.
+# The value of each field, except on the fast path (`FastJsonFormatter`). The formatter fills in
+# `node` and `worker`.
 FIELDS: dict[str, Callable[[Record], Any]] = {
-    "ts": lambda r: _iso(r.ended),
-    "id": lambda r: _ascii(r.request_id),
+    "ts": lambda r: _iso_timestamp(r.ended),
+    "id": lambda r: _escape_non_ascii(r.request_id),
     "node": lambda _: None,
     "worker": lambda _: None,
     "listener": lambda r: r.listener_name,
     "client": lambda r: r.client_address,
-    "method": lambda r: _ascii(r.method),
-    "scheme": lambda r: _ascii(r.scheme),
-    "host": lambda r: _ascii(r.host),
-    "path": lambda r: _ascii(r.target.partition(b"?")[0]),
-    "query": lambda r: _ascii(r.target.partition(b"?")[2]),
+    "method": lambda r: _escape_non_ascii(r.method),
+    "scheme": lambda r: _escape_non_ascii(r.scheme),
+    "host": lambda r: _escape_non_ascii(r.host),
+    "path": lambda r: _escape_non_ascii(r.target.partition(b"?")[0]),
+    "query": lambda r: _escape_non_ascii(r.target.partition(b"?")[2]),
     "proto": lambda r: VERSIONS[r.minor].decode(),
     "status": lambda r: r.status,
-    "duration_ms": lambda r: _ms(r.seconds),
-    "connect_ms": lambda r: _ms(r.connect_s),
-    "first_byte_ms": lambda r: _ms(r.first_byte_s),
+    "duration_ms": lambda r: _to_ms(r.seconds),
+    "connect_ms": lambda r: _to_ms(r.connect_s),
+    "first_byte_ms": lambda r: _to_ms(r.first_byte_s),
     "bytes_in": lambda r: r.bytes_in,
     "bytes_out": lambda r: r.bytes_out,
     "route": lambda r: r.route_name,
     "upstream": lambda r: r.upstream_name,
     "backend": lambda r: r.backend_key,
-    "tries": _tries,
+    "tries": _attempts_json,
     "reused": lambda r: r.reused,
     "outcome": lambda r: r.end,
     "plugin": lambda r: r.plugin,
@@ -352,7 +356,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
 # Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
 _PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0")
 # Field values for templates. Client data stays raw here, because it is escaped afterwards.
-SENT_FIELDS: dict[str, Callable[[Record], bytes]] = {
+RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "id": lambda r: r.request_id,
     "client": lambda r: r.client_address.encode(),
     "method": lambda r: r.method,
@@ -360,14 +364,14 @@ SENT_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "host": lambda r: r.host,
     "path": lambda r: r.target.partition(b"?")[0],
     "status": lambda r: b"%d" % r.status,
-    "duration_ms": lambda r: millis(r.seconds),
+    "duration_ms": lambda r: format_ms(r.seconds),
     "bytes_in": lambda r: b"%d" % r.bytes_in,
     "bytes_out": lambda r: b"%d" % r.bytes_out,
     "route": lambda r: r.route_name.encode(),
     "upstream": lambda r: r.upstream_name.encode(),
     "backend": lambda r: r.backend_key.encode(),
-    "endpoint": _endpoint,
-    "tries": lambda r: _tries_text(r.tries).encode(),
+    "endpoint": _last_endpoint,
+    "tries": lambda r: _format_attempts(r.tries).encode(),
     "time": lambda r: _combined_time(int(r.ended)),
     "body_out": lambda r: b"%d" % r.body_out,
     "protocol": lambda r: _PROTOCOLS[r.minor],
@@ -430,39 +434,39 @@ FIELD_DESCRIPTIONS: Final = {
 }
 
 
-def _shorten(line_of: Callable[[Record], bytes], record: Record, longest: int) -> bytes:
+def _truncate_line(format_line: Callable[[Record], bytes], record: Record, max_bytes: int) -> bytes:
     line = b""
-    for cut in CUTS:
-        line = line_of(_cut(record, cut))
-        if len(line) <= longest:
+    for cut in TRUNCATE_LENGTHS:
+        line = format_line(_truncate_record(record, cut))
+        if len(line) <= max_bytes:
             break
     return line
 
 
-def _cut(record: Record, longest: int) -> Record:
+def _truncate_record(record: Record, max_bytes: int) -> Record:
     def cut(value: bytes) -> bytes:
-        return value if len(value) <= longest else value[:longest] + b"..."
+        return value if len(value) <= max_bytes else value[:max_bytes] + b"..."
 
     short = record.copy()
     short.request_id, short.method = cut(record.request_id), cut(record.method)
     short.host = cut(record.host)
-    path, mark, query = record.target.partition(b"?")
-    short.target = cut(path) + mark + cut(query)
-    short.tries = record.tries[-CUT_TRIES_MAX:]
-    lines = record.octets.split(b"\n", CUT_LINES_MAX)[:CUT_LINES_MAX]
+    path, separator, query = record.target.partition(b"?")
+    short.target = cut(path) + separator + cut(query)
+    short.tries = record.tries[-TRUNCATED_ATTEMPTS_MAX:]
+    lines = record.octets.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]
     short.octets = b"\n".join(map(cut, lines))
     return short
 
 
-def _header_in(head: bytes, folded: bytes, name: bytes) -> bytes:
-    """Return a header's raw value, or b"" if it is absent. `folded` is `head` in lower case."""
-    begins = b"\n%b:" % name
-    at = folded.find(begins)
+def _find_header(head: bytes, lowered: bytes, name: bytes) -> bytes:
+    """Return a header's raw value, or b"" if it is absent. `lowered` is `head` in lower case."""
+    prefix = b"\n%b:" % name
+    at = lowered.find(prefix)
     if at >= 0:
-        value = head[at + len(begins) :].partition(b"\n")[0]
+        value = head[at + len(prefix) :].partition(b"\n")[0]
         return value.partition(b"\r")[0].strip(b" \t")
-    if name not in folded:
+    if name not in lowered:
         return b""
     # A malformed request may have unusual header syntax.
-    match = re.search(rb"\n%b[ \t]*+:[ \t]*([^\r\n]*)" % re.escape(name), b"\n" + folded)
+    match = re.search(rb"\n%b[ \t]*+:[ \t]*([^\r\n]*)" % re.escape(name), b"\n" + lowered)
     return b"" if match is None else head[match.start(1) - 1 : match.end(1) - 1].rstrip(b" \t")

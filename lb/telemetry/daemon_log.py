@@ -18,7 +18,7 @@ from functools import lru_cache
 import orjson
 
 from lb.errors import OperatorError
-from lb.support.sanitize import printable
+from lb.support.sanitize import sanitize
 from lb.telemetry.line_writer import LineWriter
 
 LEVELS = {
@@ -37,10 +37,14 @@ JOURNAL = {  # journald priority prefixes (sd-daemon(3))
     logging.ERROR: b"<3>",
     logging.CRITICAL: b"<2>",
 }
-CUTS = (2_000, 500, 100)  # lengths for message and traceback, tried in turn until the line fits
+TRUNCATE_LENGTHS = (
+    2_000,
+    500,
+    100,
+)  # lengths for message and traceback, tried in turn until the line fits
 
 
-class Lines(tuple[tuple[str, Mapping[str, object]], ...]):
+class MultiLineMessage(tuple[tuple[str, Mapping[str, object]], ...]):
     """Several (message, `FIELDS` values) pairs, logged as separate lines in a single write."""
 
     __slots__ = ()
@@ -63,7 +67,7 @@ class DaemonLog(logging.Handler):
         self._writer = LineWriter(output)
         self._lost_reported = 0
 
-    def use(self, output: str, style: str) -> str:
+    def configure(self, output: str, style: str) -> str:
         """Switch the output and format. Return an error message if `output` cannot be opened."""
         if style not in FORMATS:
             raise OperatorError(f'log.format: "{style}" is not one of {", ".join(FORMATS)}')
@@ -72,117 +76,124 @@ class DaemonLog(logging.Handler):
             self._style = style
             if output == self._writer.target:
                 return ""
-            fresh = LineWriter(output)
-            if fresh.problem:
-                return f"log {output}: {fresh.problem}; still logging to {self._writer.target}"
+            writer = LineWriter(output)
+            if writer.problem:
+                return f"log {output}: {writer.problem}; still logging to {self._writer.target}"
             self._writer.close(wait=0.0)
-            self._writer, self._lost_reported = fresh, 0
+            self._writer, self._lost_reported = writer, 0
             return ""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record, preceded by a notice if earlier lines were lost."""
-        lines = self._lines(record)
-        lost = self._writer.lost - self._lost_reported
+        lines = self._format_lines(record)
+        lost = self._writer.dropped - self._lost_reported
         if lost and not self._writer.problem:
             self._lost_reported += lost
             notice = logging.makeLogRecord(
                 {"name": __name__, "levelno": logging.WARNING, "levelname": "WARNING"}
             )
             notice.msg = f"{lost} log lines were dropped because they could not be written"
-            lines = [*self._lines(notice), *lines]
+            lines = [*self._format_lines(notice), *lines]
         self._writer.write(lines)
 
     def reopen(self) -> None:
         """Reopen the log file after rotation."""
         assert self.lock is not None
         with self.lock:
-            self._lost_reported -= self._writer.lost
+            self._lost_reported -= self._writer.dropped
             self._writer.reopen()
-            self._lost_reported += self._writer.lost
+            self._lost_reported += self._writer.dropped
 
     @property
     def target(self) -> str:
         return self._writer.target
 
     @property
-    def stale(self) -> str:
+    def reopen_error(self) -> str:
         """The reason why the log file cannot be reopened, or "" if there is no problem."""
-        return self._writer.stale and f"{self._writer.target}: {self._writer.stale}"
+        return self._writer.reopen_error and f"{self._writer.target}: {self._writer.reopen_error}"
 
     def close(self) -> None:
         """Flush queued lines and close the output."""
         self._writer.close()
         super().close()
 
-    def _lines(self, record: logging.LogRecord) -> list[bytes]:
-        mark = JOURNAL.get(record.levelno, b"") if self._writer.to_journal else b""
-        longest = self._writer.line_max
-        if longest is not None:
-            longest -= len(mark)
-        return [mark + line for line in self._unmarked(record, longest)]
+    def _format_lines(self, record: logging.LogRecord) -> list[bytes]:
+        prefix = JOURNAL.get(record.levelno, b"") if self._writer.is_journal else b""
+        max_bytes = self._writer.line_max
+        if max_bytes is not None:
+            max_bytes -= len(prefix)
+        return [prefix + line for line in self._format_unprefixed(record, max_bytes)]
 
-    def _unmarked(self, record: logging.LogRecord, longest: int | None) -> list[bytes]:
+    def _format_unprefixed(self, record: logging.LogRecord, max_bytes: int | None) -> list[bytes]:
         if self._style == "text":
-            return [_shortened(line, longest) for line in self._text(record)]
-        if isinstance(record.msg, Lines):
+            return [_truncate_line(line, max_bytes) for line in self._format_text(record)]
+        if isinstance(record.msg, MultiLineMessage):
             return [
-                self._short_json(record, message, "", about, longest)
-                for message, about in record.msg
+                self._format_truncated_json(record, message, "", extra, max_bytes)
+                for message, extra in record.msg
             ]
-        about = vars(record)
-        return [self._short_json(record, _message(record), _traceback(record), about, longest)]
+        extra = vars(record)
+        return [
+            self._format_truncated_json(
+                record, _format_message(record), _format_traceback(record), extra, max_bytes
+            )
+        ]
 
-    def _text(self, record: logging.LogRecord) -> Sequence[str]:
+    def _format_text(self, record: logging.LogRecord) -> Sequence[str]:
         level = record.levelname.lower()
-        head = f"{_iso(record.created)} {level} {self._process}[{os.getpid()}]: "
-        if isinstance(record.msg, Lines):
-            return [head + printable(message) for message, _ in record.msg]
-        more = _traceback(record).splitlines()
-        return [head + printable(_message(record)), *(f"    | {printable(line)}" for line in more)]
+        head = f"{_iso_timestamp(record.created)} {level} {self._process}[{os.getpid()}]: "
+        if isinstance(record.msg, MultiLineMessage):
+            return [head + sanitize(message) for message, _ in record.msg]
+        more = _format_traceback(record).splitlines()
+        return [
+            head + sanitize(_format_message(record)),
+            *(f"    | {sanitize(line)}" for line in more),
+        ]
 
-    def _short_json(
+    def _format_truncated_json(
         self,
         record: logging.LogRecord,
         message: str,
         traceback: str,
-        about: Mapping[str, object],
-        longest: int | None,
+        extra: Mapping[str, object],
+        max_bytes: int | None,
     ) -> bytes:
-        line = self._json(record, message, traceback, about)
-        for cut in CUTS:
-            if longest is None or len(line) <= longest:
+        line = self._format_json(record, message, traceback, extra)
+        for cut in TRUNCATE_LENGTHS:
+            if max_bytes is None or len(line) <= max_bytes:
                 break
             # Keep the informative parts: the start of the message and the end of the traceback.
-            line = self._json(record, message[:cut] + "...", traceback[-cut:], about)
+            line = self._format_json(record, message[:cut] + "...", traceback[-cut:], extra)
         return line
 
-    def _json(
+    def _format_json(
         self,
         record: logging.LogRecord,
         message: str,
         traceback: str,
-        about: Mapping[str, object],
+        extra: Mapping[str, object],
     ) -> bytes:
-        plain: dict[str, object] = {
-            "ts": _iso(record.created),
+        entry: dict[str, object] = {
+            "ts": _iso_timestamp(record.created),
             "level": record.levelname.lower(),
             "process": self._process,
             "pid": os.getpid(),
             "logger": record.name,
-            "message": printable(message),
+            "message": sanitize(message),
         }
         for name in FIELDS:  # Callers pass these in `extra`.
-            if value := about.get(name):
-                plain[name] = printable(value) if isinstance(value, str) else value
+            if value := extra.get(name):
+                entry[name] = sanitize(value) if isinstance(value, str) else value
         if traceback:
-            plain["traceback"] = "\n".join(map(printable, traceback.splitlines()))
-        return orjson.dumps(plain, option=orjson.OPT_APPEND_NEWLINE)
+            entry["traceback"] = "\n".join(map(sanitize, traceback.splitlines()))
+        return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
 def start(process: str) -> DaemonLog:
-    """Log to stderr at level `info` under the name `process`, until `adopt` is called."""
+    """Log to stderr at level `info` under the name `process`, until `apply_settings` is called."""
     root = logging.getLogger()
-    for handler in _installed():
+    for handler in _installed_handlers():
         root.removeHandler(handler)
         handler.close()
     handler = DaemonLog(process)
@@ -191,7 +202,7 @@ def start(process: str) -> DaemonLog:
     return handler
 
 
-def adopt(settings: Mapping[str, str]) -> None:
+def apply_settings(settings: Mapping[str, str]) -> None:
     """
     Apply the `[log]` settings: `level`, `output` and `format`.
 
@@ -201,45 +212,45 @@ def adopt(settings: Mapping[str, str]) -> None:
     if level is None:
         raise OperatorError(f'log.level: "{settings["level"]}" is not one of {", ".join(LEVELS)}')
     logging.getLogger().setLevel(level)
-    for handler in _installed():
-        trouble = handler.use(settings["output"], settings["format"])
-        if trouble:
-            logging.getLogger(__name__).error("%s", trouble)
+    for handler in _installed_handlers():
+        error = handler.configure(settings["output"], settings["format"])
+        if error:
+            logging.getLogger(__name__).error("%s", error)
 
 
 def reopen() -> None:
     """Reopen the log file after rotation."""
-    for handler in _installed():
+    for handler in _installed_handlers():
         handler.reopen()
-    if why := stale():
+    if reason := reopen_error():
         logging.getLogger(__name__).warning(
             "cannot reopen log %s; still writing to the rotated file, and retrying periodically",
-            why,
+            reason,
         )
 
 
-def stale_file() -> str:
+def unreopenable_path() -> str:
     """Return the path of the log file if it cannot be reopened, or "" otherwise."""
-    return next((each.target for each in _installed() if each.stale), "")
+    return next((each.target for each in _installed_handlers() if each.reopen_error), "")
 
 
-def stale() -> str:
+def reopen_error() -> str:
     """Return why the log file cannot be reopened, so that the old file is still used, or ""."""
-    return next((each.stale for each in _installed() if each.stale), "")
+    return next((each.reopen_error for each in _installed_handlers() if each.reopen_error), "")
 
 
-def _installed() -> list[DaemonLog]:
+def _installed_handlers() -> list[DaemonLog]:
     return [each for each in logging.getLogger().handlers if isinstance(each, DaemonLog)]
 
 
-def _message(record: logging.LogRecord) -> str:
+def _format_message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
     except (TypeError, ValueError):  # A bug: the arguments do not match the format string.
         return f"{record.msg} {record.args!r}"
 
 
-def _traceback(record: logging.LogRecord) -> str:
+def _format_traceback(record: logging.LogRecord) -> str:
     parts = []
     if record.exc_info:
         parts.append(_FORMATTER.formatException(record.exc_info))
@@ -248,20 +259,20 @@ def _traceback(record: logging.LogRecord) -> str:
     return "\n".join(parts)
 
 
-def _shortened(line: str, longest: int | None) -> bytes:
+def _truncate_line(line: str, max_bytes: int | None) -> bytes:
     data = line.encode("utf-8", "backslashreplace")
-    if longest is not None and len(data) >= longest:
-        data = data[: longest - 4].decode("utf-8", "ignore").encode() + b"..."
+    if max_bytes is not None and len(data) >= max_bytes:
+        data = data[: max_bytes - 4].decode("utf-8", "ignore").encode() + b"..."
     return data + b"\n"
 
 
-def _iso(created: float) -> str:
+def _iso_timestamp(created: float) -> str:
     second = int(created)
-    return f"{_whole(second)}.{int((created - second) * 1e3):03}Z"
+    return f"{_iso_second(second)}.{int((created - second) * 1e3):03}Z"
 
 
 @lru_cache(maxsize=4)
-def _whole(second: int) -> str:
+def _iso_second(second: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
 
 

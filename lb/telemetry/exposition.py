@@ -19,13 +19,13 @@ from prometheus_client import ProcessCollector
 from prometheus_client.registry import CollectorRegistry
 
 from lb.telemetry.metric_names import FAMILIES, MetricType
-from lb.telemetry.metrics import BOUNDS, SUM, Labels, Reading, Values
+from lb.telemetry.metrics import BOUNDS, SUM, Labels, MetricsSnapshot, Values
 
 OPENMETRICS, PLAIN = "application/openmetrics-text", "text/plain"
-TEXTS_MAX: Final = 65_536  # label sets whose text is cached between scrapes
+LABEL_CACHE_SIZE: Final = 65_536  # label sets whose text is cached between scrapes
 _BOUND_TEXTS = (*map(str, BOUNDS), "+Inf")
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
-OF_PROCESS: Final = {  # the process metrics exported for each worker, and their names
+WORKER_PROCESS_METRICS: Final = {  # the process metrics exported for each worker, and their names
     "process_cpu_seconds_total": "lb_worker_cpu_seconds_total",
     "process_resident_memory_bytes": "lb_worker_memory_bytes",
     "process_open_fds": "lb_worker_open_fds",
@@ -33,84 +33,86 @@ OF_PROCESS: Final = {  # the process metrics exported for each worker, and their
 }
 
 
-class Shown(NamedTuple):
+class RenderedFamily(NamedTuple):
     """A metric family ready for rendering. Each sample is (label text, value)."""
 
     name: str
     kind: str
-    meaning: str
+    help: str
     samples: list[tuple[str, float]]
 
 
-def exposition(
-    reading: Reading, extra: Iterable[Shown] = (), accept: str = ""
+def render_metrics(
+    snapshot: MetricsSnapshot, extra: Iterable[RenderedFamily] = (), accept: str = ""
 ) -> tuple[bytes, str]:
     """
     Return the body and content type for a scrape, negotiated from the `Accept` header.
 
-    `extra` holds the controller's own metrics (see `family`). A family that the workers also report
-    is merged with theirs, because each name may appear only once.
+    `extra` holds the controller's own metrics (see `make_family`). A family that the workers also
+    report is merged with theirs, because each name may appear only once.
     """
     openmetrics = wants_openmetrics(accept)
-    joined: dict[str, Shown] = {}
+    joined: dict[str, RenderedFamily] = {}
     for each in extra:
         if each.name in joined:
             joined[each.name].samples.extend(each.samples)
         elif each.samples:
             joined[each.name] = each
-    known = {name for name in FAMILIES if reading.series(name)} | joined.keys()
+    known = {name for name in FAMILIES if snapshot.series(name)} | joined.keys()
     lines: list[str] = []
     for name, found in FAMILIES.items():
-        series = reading.series(name)
+        series = snapshot.series(name)
         more = joined.pop(name, None)
         if series or more:
-            lines += _opening(name, found.kind.value, found.meaning, known, openmetrics)
-            lines += _of_series(name, series)
-            lines += _of_samples(name, more.samples if more else ())
+            lines += _header_lines(name, found.kind.value, found.help, known, openmetrics)
+            lines += _series_lines(name, series)
+            lines += _sample_lines(name, more.samples if more else ())
     for each in joined.values():
-        lines += _opening(each.name, each.kind, each.meaning, known, openmetrics)
-        lines += _of_samples(each.name, each.samples)
+        lines += _header_lines(each.name, each.kind, each.help, known, openmetrics)
+        lines += _sample_lines(each.name, each.samples)
     if openmetrics:
         lines.append("# EOF\n")
     media = f"{OPENMETRICS}; version=1.0.0" if openmetrics else f"{PLAIN}; version=0.0.4"
     return "".join(lines).encode("utf-8", "replace"), f"{media}; charset=utf-8"
 
 
-def family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]) -> Shown:
+def make_family(
+    name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]
+) -> RenderedFamily:
     """Return a counter or gauge from `FAMILIES`. Each sample is (labels or label text, value)."""
     found = FAMILIES[name]
-    made = [
-        (labels if isinstance(labels, str) else label_text(tuple(labels.items())), value)
+    rendered = [
+        (labels if isinstance(labels, str) else format_labels(tuple(labels.items())), value)
         for labels, value in samples
     ]
-    return Shown(name, found.kind.value, found.meaning, made)
+    return RenderedFamily(name, found.kind.value, found.help, rendered)
 
 
-@lru_cache(maxsize=TEXTS_MAX)
-def label_text(labels: Labels) -> str:
+@lru_cache(maxsize=LABEL_CACHE_SIZE)
+def format_labels(labels: Labels) -> str:
     """Return the sorted and escaped labels, as they appear between the braces."""
     return ",".join([f'{name}="{value.translate(_ESCAPES)}"' for name, value in sorted(labels)])
 
 
-def standard_metrics(version: str) -> Iterator[Shown]:
+def standard_metrics(version: str) -> Iterator[RenderedFamily]:
     """Yield `lb_build_info` and the `process_*` metrics of the calling process."""
     build = {"version": version, "python": platform.python_version()}
-    yield family("lb_build_info", [(build, 1)])
-    for name, (kind, meaning, value) in _of_process("self").items():
-        yield Shown(name, kind, meaning, [("", value)])
+    yield make_family("lb_build_info", [(build, 1)])
+    for name, (kind, help_text, value) in _process_metrics("self").items():
+        yield RenderedFamily(name, kind, help_text, [("", value)])
 
 
-def worker_metrics(pids: Mapping[str, int]) -> Iterator[Shown]:
+def worker_metrics(pids: Mapping[str, int]) -> Iterator[RenderedFamily]:
     """Yield each worker's resource usage. `pids` is keyed by slot; exited workers are omitted."""
-    found = {slot: _of_process(pid) for slot, pid in pids.items()}
-    for name, ours in OF_PROCESS.items():
-        yield family(
-            ours,
+    found = {slot: _process_metrics(pid) for slot, pid in pids.items()}
+    for name, exported in WORKER_PROCESS_METRICS.items():
+        yield make_family(
+            exported,
             [({"worker": slot}, each[name][2]) for slot, each in found.items() if name in each],
         )
 
 
-def _of_process(pid: int | str) -> dict[str, tuple[str, str, float]]:
+def _process_metrics(pid: int | str) -> dict[str, tuple[str, str, float]]:
     collector = ProcessCollector(pid=lambda: pid, registry=CollectorRegistry())
     return {
         sample.name: (metric.type, metric.documentation, sample.value)
@@ -119,8 +121,8 @@ def _of_process(pid: int | str) -> dict[str, tuple[str, str, float]]:
     }
 
 
-def _opening(
-    name: str, kind: str, meaning: str, known: Iterable[str], openmetrics: bool
+def _header_lines(
+    name: str, kind: str, help_text: str, known: Iterable[str], openmetrics: bool
 ) -> Iterator[str]:
     """Yield the HELP and TYPE lines. OpenMetrics names a counter's family without `_total`."""
     if openmetrics and kind == MetricType.COUNTER:
@@ -129,44 +131,44 @@ def _opening(
             kind = "unknown"
         else:
             name = family_name
-    yield f"# HELP {name} {meaning}\n# TYPE {name} {kind}\n"
+    yield f"# HELP {name} {help_text}\n# TYPE {name} {kind}\n"
 
 
-def _of_samples(name: str, samples: Iterable[tuple[str, float]]) -> Iterator[str]:
+def _sample_lines(name: str, samples: Iterable[tuple[str, float]]) -> Iterator[str]:
     for labels, value in samples:
         yield f"{name}{{{labels}}} {float(value)!r}\n" if labels else f"{name} {float(value)!r}\n"
 
 
-def _of_series(name: str, series: Mapping[Labels, Values]) -> Iterator[str]:
+def _series_lines(name: str, series: Mapping[Labels, Values]) -> Iterator[str]:
     found = FAMILIES[name]
     if found.kind is not MetricType.HISTOGRAM:
         scale = found.scale
-        yield from _of_samples(
-            name, [(label_text(labels), values[0] * scale) for labels, values in series.items()]
+        yield from _sample_lines(
+            name, [(format_labels(labels), values[0] * scale) for labels, values in series.items()]
         )
         return
     template = "".join([f'{name}_bucket{{%s,le="{bound}"}} %d.0\n' for bound in _BOUND_TEXTS])
     template += f"{name}_count{{%s}} %d.0\n{name}_sum{{%s}} %r\n"
     for labels, values in series.items():
-        text = label_text(labels)
-        words: list[object] = [text] * (2 * SUM + 4)
-        words[1 : 2 * SUM : 2] = counts = list(accumulate(values[:SUM]))
-        words[2 * SUM + 1], words[2 * SUM + 3] = counts[-1], values[SUM] * found.scale
-        yield template % tuple(words)
+        text = format_labels(labels)
+        args: list[object] = [text] * (2 * SUM + 4)
+        args[1 : 2 * SUM : 2] = counts = list(accumulate(values[:SUM]))
+        args[2 * SUM + 1], args[2 * SUM + 3] = counts[-1], values[SUM] * found.scale
+        yield template % tuple(args)
 
 
 def wants_openmetrics(accept: str) -> bool:
     """Whether the `Accept` header prefers OpenMetrics. The default is the plain text format."""
-    shares = {OPENMETRICS: 0.0, PLAIN: 0.0}
+    qvalues = {OPENMETRICS: 0.0, PLAIN: 0.0}
     for offer in accept.split(","):
         media, *parameters = (part.strip().lower() for part in offer.split(";"))
-        if media in shares:
-            share = next((p[2:] for p in parameters if p.startswith("q=")), "1")
-            shares[media] = max(shares[media], _number(share))
-    return shares[OPENMETRICS] > 0 and shares[OPENMETRICS] >= shares[PLAIN]
+        if media in qvalues:
+            qvalue = next((p[2:] for p in parameters if p.startswith("q=")), "1")
+            qvalues[media] = max(qvalues[media], _parse_qvalue(qvalue))
+    return qvalues[OPENMETRICS] > 0 and qvalues[OPENMETRICS] >= qvalues[PLAIN]
 
 
-def _number(text: str) -> float:
+def _parse_qvalue(text: str) -> float:
     try:
         return float(text)
     except ValueError:

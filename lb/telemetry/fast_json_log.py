@@ -17,28 +17,36 @@ from lb.telemetry.record import Record
 
 VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]
-HIDDEN: Final = b"***"
+REDACTED: Final = b"***"
 FRAGMENTS_MAX: Final = 16_384  # cached fragments of each kind: clients, and names from the config
-_THOUSAND: Final = [b"%03d" % number for number in range(1000)]
+_THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 _UNITS: Final = [b"%d." % number for number in range(1000)]
 # Bytes that JSON does not escape: printable ASCII except `"` and `\`.
-PLAIN: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
+SAFE_BYTES: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
 
 # Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache.
-_Names = tuple[str, str, str, str, str, str, bool, str, str]
+_FragmentKey = tuple[str, str, str, str, str, str, bool, str, str]
 
 
-class Place:
+class RouteFragment:
     """
     The serialised routing and outcome fields that come before and after the attempt's duration.
     """
 
     __slots__ = (
-        "after", "before", "cache", "end", "endpoint", "reused", "route", "tried", "tried_end",
+        "cache",
+        "end",
+        "endpoint",
+        "prefix",
+        "reused",
+        "route",
+        "suffix",
+        "tried",
+        "tried_end",
         "upstream",
     )  # fmt: skip
 
-    def __init__(self, names: _Names) -> None:
+    def __init__(self, names: _FragmentKey) -> None:
         route, upstream, backend, tried, endpoint, tried_end, reused, end, cache = names
         self.route, self.upstream, self.tried, self.endpoint = route, upstream, tried, endpoint
         self.tried_end, self.reused, self.end, self.cache = tried_end, reused, end, cache
@@ -51,33 +59,43 @@ class Place:
             after = b',"outcome":%b}],%b' % (orjson.dumps(tried_end), after)
         else:
             after = b',"tries":[],' + after
-        self.before, self.after = before, after
+        self.prefix, self.suffix = before, after
 
 
-class QuickLines:
+class FastJsonFormatter:
     """Formats records that have at most one attempt and no client data that needs escaping."""
 
-    __slots__ = ("_clients", "_hides_query", "_last", "_listeners", "_node", "_places", "_worker")
+    __slots__ = (
+        "_clients",
+        "_fragments",
+        "_last",
+        "_listeners",
+        "_node",
+        "_redact_query",
+        "_worker",
+    )
 
-    def __init__(self, node: str, worker: int, *, hides_query: bool) -> None:
+    def __init__(self, node: str, worker: int, *, redact_query: bool) -> None:
         self._node = node
         self._worker = worker
-        self._hides_query = hides_query
+        self._redact_query = redact_query
         self._listeners: dict[str, bytes] = {}
         self._clients: dict[str, bytes] = {}
-        self._places: dict[_Names, Place] = {}
-        self._last: dict[str, Place] = {}  # by backend; most requests end like the previous one
+        self._fragments: dict[_FragmentKey, RouteFragment] = {}
+        self._last: dict[
+            str, RouteFragment
+        ] = {}  # by backend; most requests end like the previous one
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return a line for each record, or b"" for a record that needs the slow path."""
         if needs_escapes(records):
             return [b""] * len(records)
-        for remembered in (self._listeners, self._clients, self._places, self._last):
-            if len(remembered) > FRAGMENTS_MAX:
-                remembered.clear()
-        return [self._line(record) for record in records]
+        for cache in (self._listeners, self._clients, self._fragments, self._last):
+            if len(cache) > FRAGMENTS_MAX:
+                cache.clear()
+        return [self._format_line(record) for record in records]
 
-    def _line(self, record: Record) -> bytes:
+    def _format_line(self, record: Record) -> bytes:
         if len(record.tries) != 1 or record.plugin:
             if record.plugin or record.tries:
                 return b""
@@ -86,68 +104,70 @@ class QuickLines:
             tried, tried_seconds, tried_end, endpoint = record.tries[0]
         second = int(record.ended)
         path, _, query = record.target.partition(b"?")
-        if query and self._hides_query:
-            query = HIDDEN
-        listener = self._listeners.get(record.listener_name) or self._lay_out_listener(record)
-        client = self._clients.get(record.client_address) or self._lay_out_client(record)
-        place = self._last.get(record.backend_key)
+        if query and self._redact_query:
+            query = REDACTED
+        listener = self._listeners.get(record.listener_name) or self._listener_fragment(record)
+        client = self._clients.get(record.client_address) or self._client_fragment(record)
+        fragment = self._last.get(record.backend_key)
         if (
-            place is None
-            or place.route is not record.route_name
-            or place.upstream is not record.upstream_name
-            or place.tried is not tried
-            or place.endpoint is not endpoint
-            or place.tried_end is not tried_end
-            or place.reused != record.reused
-            or place.end is not record.end
-            or place.cache is not record.cache
+            fragment is None
+            or fragment.route is not record.route_name
+            or fragment.upstream is not record.upstream_name
+            or fragment.tried is not tried
+            or fragment.endpoint is not endpoint
+            or fragment.tried_end is not tried_end
+            or fragment.reused != record.reused
+            or fragment.end is not record.end
+            or fragment.cache is not record.cache
         ):
-            place = self._place((
+            fragment = self._route_fragment((
                 record.route_name, record.upstream_name, record.backend_key, tried, endpoint,
                 tried_end, record.reused, record.end, record.cache,
             ))  # fmt: skip
         seconds = record.seconds
-        took = millis(seconds)
+        duration = format_ms(seconds)
         return (
             b'{"ts":"%b%bZ","id":"%b%b%b%b","scheme":"%b","host":"%b","path":"%b","query":"%b%b%b'
             b',"duration_ms":%b,"connect_ms":%b,"first_byte_ms":%b,"bytes_in":%d,"bytes_out":%d,%b%b%b'
         ) % (
-            iso_second(second), _THOUSAND[int((record.ended - second) * 1e3)], record.request_id,
+            iso_second(second),
+            _THREE_DIGITS[int((record.ended - second) * 1e3)], record.request_id,
             listener, client, record.method, record.scheme, record.host, path, query,
-            _PROTOS[record.minor], _THOUSAND[record.status], took, millis(record.connect_s),
-            millis(record.first_byte_s), record.bytes_in, record.bytes_out,
-            place.before,
-            took if tried_seconds == seconds else millis(tried_seconds) if tried_end else b"",
-            place.after,
+            _PROTOS[record.minor], _THREE_DIGITS[record.status], duration,
+            format_ms(record.connect_s),
+            format_ms(record.first_byte_s), record.bytes_in, record.bytes_out,
+            fragment.prefix,
+            duration if tried_seconds == seconds else format_ms(tried_seconds) if tried_end else b"",
+            fragment.suffix,
         )  # fmt: skip
 
-    def _lay_out_listener(self, record: Record) -> bytes:
-        plain = {"node": self._node, "worker": self._worker, "listener": record.listener_name}
-        listener = self._listeners[record.listener_name] = b'",%b' % orjson.dumps(plain)[1:-1]
+    def _listener_fragment(self, record: Record) -> bytes:
+        data = {"node": self._node, "worker": self._worker, "listener": record.listener_name}
+        listener = self._listeners[record.listener_name] = b'",%b' % orjson.dumps(data)[1:-1]
         return listener
 
-    def _lay_out_client(self, record: Record) -> bytes:
-        plain = orjson.dumps(record.client_address)
-        client = self._clients[record.client_address] = b',"client":%b,"method":"' % plain
+    def _client_fragment(self, record: Record) -> bytes:
+        data = orjson.dumps(record.client_address)
+        client = self._clients[record.client_address] = b',"client":%b,"method":"' % data
         return client
 
-    def _place(self, names: _Names) -> Place:
-        place = self._places.get(names)
-        if place is None:
-            place = self._places[names] = Place(names)
-        self._last[names[2]] = place
-        return place
+    def _route_fragment(self, names: _FragmentKey) -> RouteFragment:
+        fragment = self._fragments.get(names)
+        if fragment is None:
+            fragment = self._fragments[names] = RouteFragment(names)
+        self._last[names[2]] = fragment
+        return fragment
 
 
 def needs_escapes(records: Sequence[Record]) -> bool:
     """Whether any client-supplied field in the whole batch needs escaping."""
-    sent: list[bytes] = []
+    values: list[bytes] = []
     for record in records:
-        sent += (record.request_id, record.method, record.host, record.target)
-    return bool(b"".join(sent).translate(None, PLAIN))
+        values += (record.request_id, record.method, record.host, record.target)
+    return bool(b"".join(values).translate(None, SAFE_BYTES))
 
 
-class Second:
+class TimestampCache:
     """A cache of the last formatted second, which most records share."""
 
     __slots__ = ("number", "text")
@@ -157,7 +177,7 @@ class Second:
         self.text = b""
 
 
-_LAST: Final = Second()
+_LAST: Final = TimestampCache()
 
 
 def iso_second(second: int) -> bytes:
@@ -168,11 +188,11 @@ def iso_second(second: int) -> bytes:
     return _LAST.text
 
 
-def millis(seconds: float | None) -> bytes:
+def format_ms(seconds: float | None) -> bytes:
     """Format seconds as JSON milliseconds with three decimals, or `null` for None."""
     if seconds is None:
         return b"null"
     micros = int(seconds * 1e6 + 0.5)
     if micros < 1_000_000:
-        return _UNITS[micros // 1000] + _THOUSAND[micros % 1000]
-    return b"%d.%b" % (micros // 1000, _THOUSAND[micros % 1000])
+        return _UNITS[micros // 1000] + _THREE_DIGITS[micros % 1000]
+    return b"%d.%b" % (micros // 1000, _THREE_DIGITS[micros % 1000])

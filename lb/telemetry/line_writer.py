@@ -23,13 +23,13 @@ from select import PIPE_BUF
 from threading import Thread
 from time import monotonic
 
-from lb.support.linux import journal_reads
+from lb.support.linux import is_journal_stream
 
-QUEUE_PIECES_MAX = 1_024  # of up to PIPE_BUF bytes each, so 4 MiB for a stalled reader
-CLOSE_SECONDS = 1.0  # how long `close` waits for the thread to flush its queue
-AGAIN_SECONDS = 10.0
+QUEUE_CHUNKS_MAX = 1_024  # of up to PIPE_BUF bytes each, so 4 MiB for a stalled reader
+CLOSE_TIMEOUT_S = 1.0  # how long `close` waits for the thread to flush its queue
+REOPEN_RETRY_S = 10.0
 FILE_MODE = 0o640
-OPENING = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY | os.O_NONBLOCK
+OPEN_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY | os.O_NONBLOCK
 
 INHERITED = {"stdout": 1, "stderr": 2}
 
@@ -38,24 +38,25 @@ class LineWriter:
     """
     Writes newline-terminated lines to `stdout`, `stderr` or a path. It is not thread-safe.
 
-    `lost` counts the dropped lines, and `problem` is the reason for the latest drop, or "". `stale`
-    is the reason why the path cannot be reopened, while the old file is still being written.
+    `dropped` counts the dropped lines, and `problem` is the reason for the latest drop, or "".
+    `reopen_error` is the reason why the path cannot be reopened, while the old file is still being
+    written.
     """
 
     def __init__(self, target: str) -> None:
         self.target = target
-        self._lost = 0
-        self._problem = self.stale = ""
-        self._again_at = 0.0  # monotonic time of the next attempt to reopen
-        self._descriptor: int | None = None
-        self._writer: _Writer | None = None
+        self._dropped = 0
+        self._problem = self.reopen_error = ""
+        self._retry_at = 0.0  # monotonic time of the next attempt to reopen
+        self._fd: int | None = None
+        self._writer: _WriterThread | None = None
         self._torn = False  # A short write left a partial line at the end of the file.
         self._open()
 
     @property
-    def lost(self) -> int:
+    def dropped(self) -> int:
         """The number of lines dropped so far."""
-        return self._lost + (self._writer.lost if self._writer else 0)
+        return self._dropped + (self._writer.dropped if self._writer else 0)
 
     @property
     def problem(self) -> str:
@@ -68,29 +69,29 @@ class LineWriter:
         return PIPE_BUF if self._writer else None
 
     @property
-    def to_journal(self) -> bool:
+    def is_journal(self) -> bool:
         """Whether the output is systemd's journal, which parses a priority prefix on each line."""
         inherited = INHERITED.get(self.target)
-        return inherited is not None and journal_reads(inherited)
+        return inherited is not None and is_journal_stream(inherited)
 
     def write(self, lines: Sequence[bytes]) -> None:
         """Write the lines, or drop and count them."""
-        if self._descriptor is None:
+        if self._fd is None:
             self._open()
-        elif self.stale and monotonic() >= self._again_at:
+        elif self.reopen_error and monotonic() >= self._retry_at:
             self.reopen()
-        if self._descriptor is None:
-            self._lost += len(lines)
+        if self._fd is None:
+            self._dropped += len(lines)
         elif self._writer is None:
-            self._append(self._descriptor, lines)
+            self._append(self._fd, lines)
         else:
-            for piece, count in pack(lines):
-                if len(piece) > PIPE_BUF:
-                    self._lose(count, "a line is too long for an atomic write to a pipe")
-                elif self._writer.put(piece, count):
+            for chunk, count in pack_lines(lines):
+                if len(chunk) > PIPE_BUF:
+                    self._count_dropped(count, "a line is too long for an atomic write to a pipe")
+                elif self._writer.put(chunk, count):
                     self._problem = ""
                 else:
-                    self._lose(count, "the process that reads the log is not keeping up")
+                    self._count_dropped(count, "the process that reads the log is not keeping up")
 
     def reopen(self) -> None:
         """
@@ -100,52 +101,52 @@ class LineWriter:
         """
         if self.target in INHERITED:
             return
-        old, writer = self._descriptor, self._writer
+        old, writer = self._fd, self._writer
         if self._open():
-            self._let_go(old, writer, wait=0.0)
+            self._close_output(old, writer, wait=0.0)
         elif old is not None:
-            self.stale, self._problem = self._problem, ""
-            self._again_at = monotonic() + AGAIN_SECONDS
+            self.reopen_error, self._problem = self._problem, ""
+            self._retry_at = monotonic() + REOPEN_RETRY_S
 
-    def close(self, wait: float = CLOSE_SECONDS) -> None:
+    def close(self, wait: float = CLOSE_TIMEOUT_S) -> None:
         """Close the output, waiting up to `wait` seconds for queued lines to be written."""
-        self._let_go(self._descriptor, self._writer, wait)
-        self._descriptor = self._writer = None
+        self._close_output(self._fd, self._writer, wait)
+        self._fd = self._writer = None
 
-    def _let_go(self, descriptor: int | None, writer: _Writer | None, wait: float) -> None:
+    def _close_output(self, fd: int | None, writer: _WriterThread | None, wait: float) -> None:
         if writer is not None:
-            writer.end(wait)  # The thread closes the descriptor when it finishes.
-            self._lost += writer.lost
-        elif descriptor is not None and self.target not in INHERITED:
-            os.close(descriptor)
+            writer.stop(wait)  # The thread closes the descriptor when it finishes.
+            self._dropped += writer.dropped
+        elif fd is not None and self.target not in INHERITED:
+            os.close(fd)
 
     def _open(self) -> bool:
         """Open the target. On failure, set `_problem`, change nothing else, and return False."""
         inherited = INHERITED.get(self.target)
         try:
-            descriptor = _open_path(self.target) if inherited is None else inherited
-            mode = os.fstat(descriptor).st_mode
+            fd = _open_path(self.target) if inherited is None else inherited
+            mode = os.fstat(fd).st_mode
         except OSError as error:
             self._problem = error.strerror or str(error)
             return False
         self._torn = False
-        self._problem = self.stale = ""
-        self._descriptor, self._writer = descriptor, None
-        if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(descriptor):
-            self._writer = _Writer(descriptor, owned=inherited is None)
+        self._problem = self.reopen_error = ""
+        self._fd, self._writer = fd, None
+        if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(fd):
+            self._writer = _WriterThread(fd, owned=inherited is None)
         elif inherited is not None and stat.S_ISREG(mode):
             # With `lb run > log`, a write at the old offset after copytruncate would leave a hole
             # as large as the old content.
-            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
-            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+            flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+            fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_APPEND)
         return True
 
-    def _append(self, descriptor: int, lines: Sequence[bytes]) -> None:
+    def _append(self, fd: int, lines: Sequence[bytes]) -> None:
         data = b"".join((b"\n", *lines) if self._torn else lines)
         try:
-            written = os.write(descriptor, data)
+            written = os.write(fd, data)
         except OSError as error:
-            self._lose(len(lines), error.strerror or str(error))
+            self._count_dropped(len(lines), error.strerror or str(error))
             return
         if written == len(data):
             self._torn = False
@@ -153,101 +154,101 @@ class LineWriter:
             return
         # The disk is full. A second write would either fail or land after another worker's line, so
         # drop the rest.
-        whole = _count_whole(lines, written - self._torn)
+        complete = _count_complete_lines(lines, written - self._torn)
         self._torn = data[:written][-1:] != b"\n" if written else self._torn
-        self._lose(len(lines) - whole, "the disk filled up during a write")
+        self._count_dropped(len(lines) - complete, "the disk filled up during a write")
 
-    def _lose(self, count: int, problem: str) -> None:
-        self._lost += count
+    def _count_dropped(self, count: int, problem: str) -> None:
+        self._dropped += count
         self._problem = problem
 
 
-class _Writer:
+class _WriterThread:
     """A thread that writes queued pieces to one descriptor, in order."""
 
-    def __init__(self, descriptor: int, *, owned: bool) -> None:
-        self.lost = 0  # Only the thread updates this.
+    def __init__(self, fd: int, *, owned: bool) -> None:
+        self.dropped = 0  # Only the thread updates this.
         self.problem = ""
-        self._descriptor = descriptor
+        self._fd = fd
         self._owned = owned
-        self._queue: Queue[tuple[bytes, int]] = Queue(QUEUE_PIECES_MAX)
-        self._ending = False
+        self._queue: Queue[tuple[bytes, int]] = Queue(QUEUE_CHUNKS_MAX)
+        self._stopping = False
         # A daemon thread, because it may be blocked in a write when the process exits.
         self._thread = Thread(target=self._run, name="log writer", daemon=True)
         self._thread.start()
 
-    def put(self, piece: bytes, count: int) -> bool:
+    def put(self, chunk: bytes, count: int) -> bool:
         """Queue a piece that holds `count` lines. Return False if the queue is full."""
         try:
-            self._queue.put_nowait((piece, count))
+            self._queue.put_nowait((chunk, count))
         except Full:
             return False
         return True
 
-    def end(self, wait: float) -> None:
+    def stop(self, wait: float) -> None:
         """Stop the thread once its queue is empty, waiting at most `wait` seconds."""
-        self._ending = True
+        self._stopping = True
         self.put(b"", 0)  # Wake the thread. If the queue is full, it is already awake.
         self._thread.join(wait)
 
     def _run(self) -> None:
-        while not (self._ending and self._queue.empty()):
-            piece, count = self._queue.get()
+        while not (self._stopping and self._queue.empty()):
+            chunk, count = self._queue.get()
             try:
-                self._write(piece)
+                self._write(chunk)
             except OSError as error:
-                self.lost += count
+                self.dropped += count
                 self.problem = error.strerror or str(error)
             else:
                 self.problem = ""
         if self._owned:
-            os.close(self._descriptor)
+            os.close(self._fd)
 
-    def _write(self, piece: bytes) -> None:
-        while piece:
+    def _write(self, chunk: bytes) -> None:
+        while chunk:
             try:
-                piece = piece[os.write(self._descriptor, piece) :]
+                chunk = chunk[os.write(self._fd, chunk) :]
             except BlockingIOError:  # Another process made the descriptor non-blocking.
                 poll = select.poll()
-                poll.register(self._descriptor, select.POLLOUT)
+                poll.register(self._fd, select.POLLOUT)
                 poll.poll()
 
 
-def pack(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
+def pack_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
     """Pack lines into (piece, line count) pairs. Only an overlong line exceeds PIPE_BUF."""
-    piece: list[bytes] = []
+    chunk: list[bytes] = []
     size = 0
     for line in lines:
-        if piece and size + len(line) > PIPE_BUF:
-            yield b"".join(piece), len(piece)
-            piece, size = [], 0
-        piece.append(line)
+        if chunk and size + len(line) > PIPE_BUF:
+            yield b"".join(chunk), len(chunk)
+            chunk, size = [], 0
+        chunk.append(line)
         size += len(line)
-    if piece:
-        yield b"".join(piece), len(piece)
+    if chunk:
+        yield b"".join(chunk), len(chunk)
 
 
 def _open_path(path: str) -> int:
     """Open for appending. A FIFO without a reader raises OSError instead of blocking."""
-    descriptor = os.open(path, OPENING, FILE_MODE)
-    os.set_blocking(descriptor, True)  # This is safe, as no other process shares it.
-    return descriptor
+    fd = os.open(path, OPEN_FLAGS, FILE_MODE)
+    os.set_blocking(fd, True)  # This is safe, as no other process shares it.
+    return fd
 
 
-def why_closed(path: str) -> str:
+def diagnose_log_path(path: str) -> str:
     """Return why a log file cannot be opened, with a hint, or "" if it can. Create no file."""
-    folder = os.path.dirname(os.path.realpath(path))
+    directory = os.path.dirname(os.path.realpath(path))
     try:
         try:
-            os.close(os.open(path, OPENING & ~os.O_CREAT))
+            os.close(os.open(path, OPEN_FLAGS & ~os.O_CREAT))
         except FileNotFoundError:
-            if not os.path.isdir(folder):
-                return f"the directory {folder} does not exist; create it"
-            if os.statvfs(folder).f_flag & os.ST_RDONLY:
+            if not os.path.isdir(directory):
+                return f"the directory {directory} does not exist; create it"
+            if os.statvfs(directory).f_flag & os.ST_RDONLY:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS)) from None
-            if not os.access(folder, os.W_OK | os.X_OK):
+            if not os.access(directory, os.W_OK | os.X_OK):
                 return (
-                    f"the user that runs Accord cannot write to the directory {folder}; grant "
+                    f"the user that runs Accord cannot write to the directory {directory}; grant "
                     "write access"
                 )
     except PermissionError as error:
@@ -257,7 +258,7 @@ def why_closed(path: str) -> str:
     return ""
 
 
-def _count_whole(lines: Sequence[bytes], written: int) -> int:
+def _count_complete_lines(lines: Sequence[bytes], written: int) -> int:
     count = 0
     for line in lines:
         written -= len(line)

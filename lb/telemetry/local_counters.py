@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from lb.telemetry.metrics import BOUNDS, SUM
 
 if TYPE_CHECKING:
-    from lb.telemetry.metrics import Meters
+    from lb.telemetry.metrics import MetricsWriter
 
-_NO_TIMES: Final = [0] * SUM
+_EMPTY_BUCKETS: Final = [0] * SUM
 _EDGES: Final = [-inf, *BOUNDS, inf]  # bucket boundaries
 
 K = TypeVar("K", bound=Hashable)
 
 
-class Slots(dict[K, int], Generic[K]):
+class SlotCache(dict[K, int], Generic[K]):
     """
     Maps a label value to its counter's slot, creating the counter on first use.
 
@@ -31,10 +31,10 @@ class Slots(dict[K, int], Generic[K]):
 
     __slots__ = ("_make",)
 
-    def __init__(self, make: Callable[[K], int], at_once: Iterable[K] = ()) -> None:
+    def __init__(self, make: Callable[[K], int], preallocate: Iterable[K] = ()) -> None:
         super().__init__()
         self._make = make
-        for key in at_once:
+        for key in preallocate:
             self[key] = make(key)
 
     def __missing__(self, key: K) -> int:
@@ -42,7 +42,7 @@ class Slots(dict[K, int], Generic[K]):
         return slot
 
 
-class Tally(Generic[K]):
+class LocalCounters(Generic[K]):
     """
     The responses since the last tick: counts by kind, and a histogram of durations.
 
@@ -50,62 +50,72 @@ class Tally(Generic[K]):
     """
 
     __slots__ = (
-        "_bucket", "_count", "_kind", "_kinds", "_longest", "_risen", "_seconds", "_shortest",
-        "_sum", "_times", "slots", "view",
+        "_bucket",
+        "_buckets",
+        "_count",
+        "_dirty",
+        "_kind",
+        "_kinds",
+        "_lower",
+        "_seconds",
+        "_sum",
+        "_upper",
+        "slots",
+        "view",
     )  # fmt: skip
 
-    def __init__(self, meters: Meters, slots: Slots[K], seconds: int) -> None:
+    def __init__(self, meters: MetricsWriter, slots: SlotCache[K], seconds: int) -> None:
         """`slots` has the counter for each kind, and `seconds` is the histogram's base slot."""
         self.slots = slots
         self.view = meters.view
         self._seconds = seconds
-        self._risen: list[Tally[Any]] = meters.risen
+        self._dirty: list[LocalCounters[Any]] = meters.dirty
         self._kinds: dict[K, int] = {}  # excludes the current run
         self._kind: K | None = None
         self._count = 0  # length of the current run of `_kind`
-        self._times = _NO_TIMES.copy()
-        self._bucket = 0  # the last bucket used, which covers (`_shortest`, `_longest`]
-        self._shortest = self._longest = 0.0
+        self._buckets = _EMPTY_BUCKETS.copy()
+        self._bucket = 0  # the last bucket used, which covers (`_lower`, `_upper`]
+        self._lower = self._upper = 0.0
         self._sum = 0.0
 
     def add(self, kind: K, seconds: float) -> None:
         """Count one response."""
         if not self._count or kind != self._kind:
-            self._turn_to(kind)
+            self._start_run(kind)
         self._count += 1
-        if seconds > self._longest or seconds <= self._shortest:
+        if seconds > self._upper or seconds <= self._lower:
             self._find_bucket(seconds)
-        self._times[self._bucket] += 1
+        self._buckets[self._bucket] += 1
         self._sum += seconds
 
-    def _turn_to(self, kind: K) -> None:
+    def _start_run(self, kind: K) -> None:
         if self._count:
-            self._put_away()
+            self._end_run()
         else:
-            self._risen.append(self)
+            self._dirty.append(self)
         self._kind, self._count = kind, 0
 
-    def _put_away(self) -> None:
+    def _end_run(self) -> None:
         kind = cast("K", self._kind)
         self._kinds[kind] = self._kinds.get(kind, 0) + self._count
 
     def _find_bucket(self, seconds: float) -> None:
-        at = 0
-        while seconds > _EDGES[at + 1]:
-            at += 1
-        self._bucket, self._shortest, self._longest = at, _EDGES[at], _EDGES[at + 1]
+        index = 0
+        while seconds > _EDGES[index + 1]:
+            index += 1
+        self._bucket, self._lower, self._upper = index, _EDGES[index], _EDGES[index + 1]
 
-    def show(self) -> None:
+    def flush(self) -> None:
         """Add the counts to shared memory, and reset them."""
-        self._put_away()
+        self._end_run()
         view, base = self.view, self._seconds
         for kind, count in self._kinds.items():
             view[self.slots[kind]] += count
-        for at, count in enumerate(self._times):
+        for index, count in enumerate(self._buckets):
             if count:
-                view[base + at] += count
+                view[base + index] += count
         view[base + SUM] += int(self._sum * 1e6)
         self._kinds.clear()
         self._count = 0
-        self._times = _NO_TIMES.copy()
+        self._buckets = _EMPTY_BUCKETS.copy()
         self._sum = 0.0

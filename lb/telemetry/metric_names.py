@@ -20,7 +20,7 @@ class MetricType(StrEnum):
     HISTOGRAM = "histogram"
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """
     A metric family.
 
@@ -30,7 +30,7 @@ class Family(NamedTuple):
 
     kind: MetricType
     labels: tuple[str, ...]
-    meaning: str
+    help: str
     scale: float = 1.0
 
 
@@ -49,21 +49,21 @@ def method_label(method: bytes) -> str:
     return METHODS.get(method, OTHER_METHOD)
 
 
-def _counter(labels: str, meaning: str) -> Family:
-    return Family(MetricType.COUNTER, tuple(labels.split()), meaning)
+def _counter(labels: str, help_text: str) -> MetricFamily:
+    return MetricFamily(MetricType.COUNTER, tuple(labels.split()), help_text)
 
 
-def _gauge(labels: str, meaning: str, scale: float = 1.0) -> Family:
-    return Family(MetricType.GAUGE, tuple(labels.split()), meaning, scale)
+def _gauge(labels: str, help_text: str, scale: float = 1.0) -> MetricFamily:
+    return MetricFamily(MetricType.GAUGE, tuple(labels.split()), help_text, scale)
 
 
-def _histogram(labels: str, meaning: str) -> Family:
-    return Family(MetricType.HISTOGRAM, tuple(labels.split()), meaning, MICRO)
+def _histogram(labels: str, help_text: str) -> MetricFamily:
+    return MetricFamily(MetricType.HISTOGRAM, tuple(labels.split()), help_text, MICRO)
 
 
 BACKEND = "upstream backend"
 
-FAMILIES: dict[str, Family] = {
+FAMILIES: dict[str, MetricFamily] = {
     # Requests, as clients see them.
     "lb_requests_total": _counter(
         "listener route upstream method code", "Completed client requests, by HTTP status code."

@@ -31,12 +31,12 @@ from itertools import islice
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from lb.errors import OurError
-from lb.support.linux import memory_file, seal
+from lb.errors import InternalError
+from lb.support.linux import create_memfd, seal_memfd
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
 
 if TYPE_CHECKING:
-    from lb.telemetry.local_counters import Tally
+    from lb.telemetry.local_counters import LocalCounters
 
 # Histogram bucket bounds, in seconds. This is not typed as a fixed-length tuple, which mypyc would
 # unbox and box again for each search.
@@ -49,9 +49,9 @@ HISTOGRAM_SLOTS = SUM + 1
 SLOTS_MAX = 262_144
 MEMORY_BYTES = 32 * 1024 * 1024  # sparse, so untouched pages cost nothing
 TEXT_BYTES_MAX = 2_048  # for one series' name and labels
-GONE_SECONDS = 600.0  # maximum time to keep a removed object's series before reuse
-SWEPT_MAX = 512  # per sweep, so that requests are not delayed
-COPY_TRIES_MAX = 5
+REMOVED_TTL_S = 600.0  # maximum time to keep a removed object's series before reuse
+SWEEP_BATCH_MAX = 512  # per sweep, so that requests are not delayed
+COPY_ATTEMPTS_MAX = 5
 
 FORMAT = 1
 MAGIC = int.from_bytes(b"LBMETR\0" + bytes([FORMAT]), "little")
@@ -69,12 +69,12 @@ OVERFLOW_SLOTS = HISTOGRAM_SLOTS + 1
 
 Labels = tuple[tuple[str, str], ...]
 # Identifies a configured object: (label, value), or ("backend", upstream, backend).
-Name = tuple[str, ...]
-NAMED = frozenset({"listener", "route", "upstream", "plugin"})
+OwnerKey = tuple[str, ...]
+OWNER_LABELS = frozenset({"listener", "route", "upstream", "plugin"})
 # Plain tuples, because there are tens of thousands. The garbage collector untracks a tuple of
 # numbers and strings after one pass, but traverses other objects on every collection.
 Values = tuple[int, ...]
-Place = tuple[str, Labels, int, int]  # the fields of a `Series`
+SeriesTuple = tuple[str, Labels, int, int]  # the fields of a `Series`
 Memory = int | mmap.mmap
 
 
@@ -89,14 +89,14 @@ class Series(NamedTuple):
 
 def create_memory() -> int:
     """Create the block for one worker slot. The caller owns the returned file descriptor."""
-    descriptor = memory_file("lb-metrics")
-    os.ftruncate(descriptor, MEMORY_BYTES)
+    fd = create_memfd("lb-metrics")
+    os.ftruncate(fd, MEMORY_BYTES)
     # Truncating the file under a reader would kill the reader with SIGBUS.
-    seal(descriptor)
-    return descriptor
+    seal_memfd(fd)
+    return fd
 
 
-class Meters:
+class MetricsWriter:
     """
     The worker's side of a block: allocates slots and maintains the records.
 
@@ -112,48 +112,54 @@ class Meters:
     def __init__(self, memory: Memory) -> None:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
-        self.risen: list[Tally[Any]] = []  # tallies with counts since the last `show`, each once
+        self.dirty: list[
+            LocalCounters[Any]
+        ] = []  # tallies with counts since the last `flush`, each once
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
-        self._by_names: dict[tuple[Name, ...], list[Series]] = {}
-        self._present: set[Name] | None = None
-        self._gone: dict[tuple[Name, ...], float] = {}  # when one of the names was removed
-        self._take_over()
-        overflow = self._base(OVERFLOW, (), OVERFLOW_SLOTS)
-        self._lost_histogram = overflow
-        self._lost_gauge = overflow + HISTOGRAM_SLOTS
-        self._lost = self._base(DROPPED, (), 1)
+        self._by_owners: dict[tuple[OwnerKey, ...], list[Series]] = {}
+        self._present: set[OwnerKey] | None = None
+        self._removed: dict[tuple[OwnerKey, ...], float] = {}  # when one of the names was removed
+        self._load_or_init()
+        overflow = self._get_or_create_series(OVERFLOW, (), OVERFLOW_SLOTS)
+        self._overflow_histogram = overflow
+        self._overflow_gauge = overflow + HISTOGRAM_SLOTS
+        self._dropped_slot = self._get_or_create_series(DROPPED, (), 1)
 
     def counter(self, name: str, **labels: str) -> int:
         """Return the slot of a counter: `view[slot] += n`."""
-        return self._base(name, _check(name, MetricType.COUNTER, labels), 1)
+        return self._get_or_create_series(
+            name, _validate_labels(name, MetricType.COUNTER, labels), 1
+        )
 
     def gauge(self, name: str, **labels: str) -> int:
         """Return the slot of a gauge: `view[slot] = n`. Durations are stored in microseconds."""
-        return self._base(name, _check(name, MetricType.GAUGE, labels), 1)
+        return self._get_or_create_series(name, _validate_labels(name, MetricType.GAUGE, labels), 1)
 
     def histogram(self, name: str, **labels: str) -> int:
         """
         Return the base of a histogram. To observe `s` seconds:
         `view[base + bisect_left(BOUNDS, s)] += 1; view[base + SUM] += int(s * 1e6)`.
         """
-        return self._base(name, _check(name, MetricType.HISTOGRAM, labels), HISTOGRAM_SLOTS)
+        return self._get_or_create_series(
+            name, _validate_labels(name, MetricType.HISTOGRAM, labels), HISTOGRAM_SLOTS
+        )
 
     def observe(self, base: int, seconds: float) -> None:
         """Record one observation. Hot paths should inline this instead."""
         self.view[base + bisect_left(BOUNDS, seconds)] += 1
         self.view[base + SUM] += int(seconds * 1e6)
 
-    def show(self) -> None:
+    def flush(self) -> None:
         """Flush the tallies to shared memory. Call this on each tick and before exiting."""
-        for tally in self.risen:
-            tally.show()
-        self.risen.clear()
+        for tally in self.dirty:
+            tally.flush()
+        self.dirty.clear()
 
-    def keep(self, present: set[Name], now: float) -> None:
+    def set_live_owners(self, present: set[OwnerKey], now: float) -> None:
         """
-        Declare which configured objects exist (see `Name`). `now` is on the clock that `sweep`
+        Declare which configured objects exist (see `OwnerKey`). `now` is on the clock that `sweep`
         uses.
 
         The series of all other objects are freed later, after which a retained slot would count for
@@ -162,70 +168,72 @@ class Meters:
         """
         if present != self._present:
             self._present = present
-            for names in self._by_names:
-                if present.issuperset(names):
-                    self._gone.pop(names, None)
+            for owners in self._by_owners:
+                if present.issuperset(owners):
+                    self._removed.pop(owners, None)
                 else:
-                    self._gone.setdefault(names, now)
+                    self._removed.setdefault(owners, now)
 
     def sweep(self, now: float) -> bool:
         """
-        Free the series of objects removed `GONE_SECONDS` ago. Return whether to call again soon.
+        Free the series of objects removed `REMOVED_TTL_S` ago. Return whether to call again soon.
 
         Series are freed sooner if removed ones outnumber live ones. By then a scraper has either
         seen them or has far too many series to process.
         """
-        gone = sum(len(self._by_names[names]) for names in self._gone)
-        # The oldest come first, because `keep` only appends.
-        for names, left in tuple(islice(self._gone.items(), SWEPT_MAX)):
-            if now - left < GONE_SECONDS and 2 * gone <= len(self._bases):
+        removed = sum(len(self._by_owners[owners]) for owners in self._removed)
+        # The oldest come first, because `set_live_owners` only appends.
+        for owners, removed_at in tuple(islice(self._removed.items(), SWEEP_BATCH_MAX)):
+            if now - removed_at < REMOVED_TTL_S and 2 * removed <= len(self._bases):
                 return False
-            gone -= len(self._by_names[names])
-            self._give_up(names)
-        return bool(self._gone)
+            removed -= len(self._by_owners[owners])
+            self._release_owner_series(owners)
+        return bool(self._removed)
 
     def close(self) -> None:
         """Unmap the memory, which closes the mapping's descriptor. No slot may be used after."""
         self.view.release()
         self._memory.close()
 
-    def _give_up(self, names: tuple[Name, ...]) -> None:
-        del self._gone[names]
-        for entry in self._by_names.pop(names):
-            self._release(entry)
+    def _release_owner_series(self, owners: tuple[OwnerKey, ...]) -> None:
+        del self._removed[owners]
+        for entry in self._by_owners.pop(owners):
+            self._release_series(entry)
 
-    def _base(self, name: str, labels: Labels, slots: int) -> int:
-        names = _names_in(labels)
-        self._gone.pop(names, None)  # It may have been re-added since the last `keep`.
+    def _get_or_create_series(self, name: str, labels: Labels, slots: int) -> int:
+        owners = _series_owners(labels)
+        self._removed.pop(
+            owners, None
+        )  # It may have been re-added since the last `set_live_owners`.
         base = self._bases.get((name, labels))
         if base is not None:
             return base
-        text = _encode(name, labels)
+        text = _encode_series_key(name, labels)
         if len(text) > TEXT_BYTES_MAX:
-            return self._lost_slots(name)
+            return self._overflow_slot(name)
         size = _record_size(slots, text)
-        while (at := self._find_room(size, slots)) is None:
-            if not self._gone:
-                return self._lost_slots(name)
-            self._give_up(next(iter(self._gone)))  # Live series take priority.
+        while (at := self._find_space(size, slots)) is None:
+            if not self._removed:
+                return self._overflow_slot(name)
+            self._release_owner_series(next(iter(self._removed)))  # Live series take priority.
         self._write_record(at, size, slots, text)
         entry = Series(name, labels, at + RECORD_HEAD, slots)
-        self._remember(entry)
+        self._index_series(entry)
         return entry.base
 
-    def _lost_slots(self, name: str) -> int:
+    def _overflow_slot(self, name: str) -> int:
         """Return the fallback slot for a series that does not fit. It counts towards `DROPPED`."""
         match FAMILIES[name].kind:
             case MetricType.COUNTER:
-                return self._lost
+                return self._dropped_slot
             case MetricType.HISTOGRAM:
-                return self._lost_histogram
+                return self._overflow_histogram
             case MetricType.GAUGE:
                 # A gauge's value is not a count, so count the drop here.
-                self.view[self._lost] += 1
-                return self._lost_gauge
+                self.view[self._dropped_slot] += 1
+                return self._overflow_gauge
 
-    def _find_room(self, size: int, slots: int) -> int | None:
+    def _find_space(self, size: int, slots: int) -> int | None:
         """Return a word index for a record of `size` words, reusing a hole if possible, or None."""
         if self._slots_used + slots > SLOTS_MAX:
             return None
@@ -239,7 +247,9 @@ class Meters:
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
         if at < view[END]:
-            size = _unpack_head(view[at]).size  # Keep the hole's size, which `_walk` depends on.
+            size = _unpack_head(
+                view[at]
+            ).size  # Keep the hole's size, which `_iter_records` depends on.
         text_at = (at + RECORD_HEAD + slots) * 8
         view[EDITS] += 1
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
@@ -250,13 +260,13 @@ class Meters:
         view[END] = max(view[END], at + size)
         view[EDITS] += 1
 
-    def _remember(self, entry: Series) -> None:
+    def _index_series(self, entry: Series) -> None:
         self._bases[entry.name, entry.labels] = entry.base
         self._slots_used += entry.slots
-        if names := _names_in(entry.labels):
-            self._by_names.setdefault(names, []).append(entry)
+        if owners := _series_owners(entry.labels):
+            self._by_owners.setdefault(owners, []).append(entry)
 
-    def _release(self, entry: Series) -> None:
+    def _release_series(self, entry: Series) -> None:
         view = self.view
         at = entry.base - RECORD_HEAD
         head = _unpack_head(view[at])
@@ -267,7 +277,7 @@ class Meters:
         self._slots_used -= entry.slots
         self._holes.setdefault(head.size, []).append(at)
 
-    def _take_over(self) -> None:
+    def _load_or_init(self) -> None:
         """Load a predecessor's records, or initialise a new or unrecognised block."""
         view = self.view
         view[EDITS] = ((view[EDITS] | 1) & LOW_63) + 2  # odd, and new to every reader
@@ -275,10 +285,10 @@ class Meters:
             view[END] = HEADER_WORDS
             view[MAGIC_AT] = MAGIC
         end = HEADER_WORDS
-        for at, record in _walk(self._memory, view, view[END]):
+        for at, record in _iter_records(self._memory, view, view[END]):
             size = _unpack_head(view[at]).size
             if record is not None and (record.name, record.labels) not in self._bases:
-                self._remember(record)
+                self._index_series(record)
                 if record.name != OVERFLOW and FAMILIES[record.name].kind is MetricType.GAUGE:
                     view[record.base] = 0
             else:
@@ -307,28 +317,28 @@ class Histogram(NamedTuple):
             max(0.0, self.seconds - earlier.seconds),
         )
 
-    def quantile(self, share: float) -> float | None:
+    def quantile(self, q: float) -> float | None:
         """
-        Estimate the `share` quantile (0 to 1) in seconds, or return None without observations.
+        Estimate the `q` quantile (0 to 1) in seconds, or return None without observations.
 
         The estimate is interpolated linearly within a bucket. A quantile in the +Inf bucket is
         reported as the highest finite bound.
         """
-        rank = share * self.observations
+        rank = q * self.observations
         if not self.observations:
             return None
         lower, seen = 0.0, 0
-        for bound, inside in zip(BOUNDS, self.buckets, strict=False):
-            if inside and seen + inside >= rank:
-                return lower + (bound - lower) * (rank - seen) / inside
-            lower, seen = bound, seen + inside
+        for bound, count in zip(BOUNDS, self.buckets, strict=False):
+            if count and seen + count >= rank:
+                return lower + (bound - lower) * (rank - seen) / count
+            lower, seen = bound, seen + count
         return lower
 
 
 NO_OBSERVATIONS = Histogram((0,) * SUM, 0.0)
 
 
-class Reading:
+class MetricsSnapshot:
     """
     A snapshot of all workers' metrics, summed at construction or at the last `refresh`.
 
@@ -343,31 +353,31 @@ class Reading:
     def __init__(
         self,
         memories: Iterable[Memory],
-        former: Iterable[Memory] = (),
-        exists: Callable[[], set[Name]] = set,
+        retired: Iterable[Memory] = (),
+        live_owners: Callable[[], set[OwnerKey]] = set,
         *,
-        look: bool = True,
+        refresh: bool = True,
     ) -> None:
-        self._blocks = [_Block(memory) for memory in memories]
-        self._former = [_Block(memory) for memory in former]
-        self._exists = exists
+        self._blocks = [_BlockReader(memory) for memory in memories]
+        self._retired = [_BlockReader(memory) for memory in retired]
+        self._live_owners = live_owners
         self._sums: dict[str, dict[Labels, Values]] = {}
         self._groups: dict[tuple[str, tuple[str, ...]], dict[tuple[str, ...], Values]] = {}
         self._nested: dict[tuple[str, ...], dict[tuple[str, ...], dict[str, float]]] = {}
-        if look:
+        if refresh:
             self.refresh()
 
-    def refresh(self) -> Reading:
+    def refresh(self) -> MetricsSnapshot:
         """Read the blocks again, and return self."""
         sums: dict[str, dict[Labels, Values]] = {DROPPED: {(): (0,)}}
         for block in self._blocks:
             for name, labels, values in block.read():
-                _add(sums, name, labels, values)
-        present = self._exists() if self._former else set()
-        for block in self._former:
+                _add_series(sums, name, labels, values)
+        present = self._live_owners() if self._retired else set()
+        for block in self._retired:
             for name, labels, values in block.read():
-                if labels in sums.get(name, ()) or present.issuperset(_names_in(labels)):
-                    _add(sums, name, labels, values)
+                if labels in sums.get(name, ()) or present.issuperset(_series_owners(labels)):
+                    _add_series(sums, name, labels, values)
         lost = sum(sum(values[:SUM]) for values in sums.pop(OVERFLOW, {}).values())
         sums[DROPPED][()] = (sums[DROPPED][()][0] + lost,)
         self._sums = sums
@@ -375,30 +385,30 @@ class Reading:
         self._nested.clear()
         return self
 
-    def anew(self) -> Reading:
+    def new_snapshot(self) -> MetricsSnapshot:
         """Return a new snapshot of the same blocks, leaving this one unchanged."""
-        made = Reading((), exists=self._exists, look=False)
-        made._blocks, made._former = list(self._blocks), list(self._former)
-        return made.refresh()
+        snapshot = MetricsSnapshot((), live_owners=self._live_owners, refresh=False)
+        snapshot._blocks, snapshot._retired = list(self._blocks), list(self._retired)
+        return snapshot.refresh()
 
     def total(self, name: str, **labels: str) -> float:
         """Return the sum of a counter's or gauge's series that carry these labels."""
         values = self._find(name, labels)
         return 0 if values is None else scaled(values[0], FAMILIES[name].scale)
 
-    def by(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
+    def sum_by(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
         """Return a counter's or gauge's sums for each combination of the labels named."""
         scale = FAMILIES[name].scale
-        groups = self._grouped(name, labels)
+        groups = self._group_by(name, labels)
         return {key: scaled(values[0], scale) for key, values in groups.items()}
 
-    def within(self, name: str, label: str, **labels: str) -> Mapping[str, float]:
+    def sum_by_label(self, name: str, label: str, **labels: str) -> Mapping[str, float]:
         """Return a counter's or gauge's sums by one label, of the series that carry the others."""
         key = (name, label, *labels)
         nested = self._nested.get(key)
         if nested is None:
             nested = {}
-            for (inner, *outer), value in self.by(name, label, *labels).items():
+            for (inner, *outer), value in self.sum_by(name, label, *labels).items():
                 nested.setdefault(tuple(outer), {})[inner] = value
             self._nested[key] = nested  # Publish only when complete: threads share a reading.
         return nested.get(tuple(labels.values()), {})
@@ -416,20 +426,20 @@ class Reading:
 
     def close(self) -> None:
         """Unmap the blocks. The last snapshot remains usable."""
-        for block in (*self._blocks, *self._former):
+        for block in (*self._blocks, *self._retired):
             block.close()
         self._blocks.clear()
-        self._former.clear()
+        self._retired.clear()
 
     def _find(self, name: str, labels: dict[str, str]) -> Values | None:
-        return self._grouped(name, tuple(labels)).get(tuple(labels.values()))
+        return self._group_by(name, tuple(labels)).get(tuple(labels.values()))
 
-    def _grouped(self, name: str, labels: tuple[str, ...]) -> dict[tuple[str, ...], Values]:
+    def _group_by(self, name: str, labels: tuple[str, ...]) -> dict[tuple[str, ...], Values]:
         groups = self._groups.get((name, labels))
         if groups is None:
             groups = {}
-            for carried, values in self.series(name).items():
-                lookup = dict(carried)
+            for series_labels, values in self.series(name).items():
+                lookup = dict(series_labels)
                 key = tuple(lookup.get(label, "") for label in labels)
                 before = groups.get(key)
                 groups[key] = values if before is None else tuple(map(add, before, values))
@@ -437,7 +447,9 @@ class Reading:
         return groups
 
 
-def _add(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values) -> None:
+def _add_series(
+    sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values
+) -> None:
     series = sums.setdefault(name, {})
     before = series.get(labels)
     if before is None:
@@ -446,7 +458,7 @@ def _add(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more:
         series[labels] = tuple(map(add, before, more))
 
 
-class _Block:
+class _BlockReader:
     """A reader's view of one worker's block. It validates everything that it reads."""
 
     def __init__(self, memory: Memory) -> None:
@@ -459,16 +471,16 @@ class _Block:
             self._memory = None
         # The parsed records and the `EDITS` value they belong to, initially an impossible one. They
         # are replaced as a pair, because several threads may read.
-        self._entries: tuple[list[Place], int] = ([], -1)
+        self._entries: tuple[list[SeriesTuple], int] = ([], -1)
 
     def read(self) -> Iterator[tuple[str, Labels, Values]]:
         if self._memory is None:
             return
-        raw, edits = _copy(self._memory)
+        raw, edits = _consistent_copy(self._memory)
         words = memoryview(raw).cast("q")
         entries, as_of = self._entries
         if edits is None or edits != as_of:
-            walked = _walk(raw, words, len(words)) if words[MAGIC_AT] == MAGIC else ()
+            walked = _iter_records(raw, words, len(words)) if words[MAGIC_AT] == MAGIC else ()
             entries = [
                 (record.name, record.labels, record.base, record.slots)
                 for _, record in walked
@@ -485,10 +497,10 @@ class _Block:
             self._memory = None
 
 
-def _copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
+def _consistent_copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
     """Return a copy of the block and its `EDITS` value, which is None if every copy was torn."""
     raw = b""
-    for _ in range(COPY_TRIES_MAX):
+    for _ in range(COPY_ATTEMPTS_MAX):
         before, end = (int.from_bytes(memory[at * 8 : at * 8 + 8], "little") for at in (EDITS, END))
         raw = memory[: max(HEADER_WORDS, min(end, len(memory) // 8)) * 8]
         after = int.from_bytes(memory[EDITS * 8 : EDITS * 8 + 8], "little")
@@ -497,7 +509,7 @@ def _copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
     return raw, None
 
 
-class _Head(NamedTuple):
+class _RecordHeader(NamedTuple):
     mark: int
     state: int
     slots: int
@@ -508,8 +520,8 @@ def _pack_head(state: int, slots: int, size: int) -> int:
     return MARK << 48 | state << 40 | slots << 24 | size
 
 
-def _unpack_head(word: int) -> _Head:
-    return _Head(word >> 48, word >> 40 & 0xFF, word >> 24 & 0xFFFF, word & 0xFFFFFF)
+def _unpack_head(word: int) -> _RecordHeader:
+    return _RecordHeader(word >> 48, word >> 40 & 0xFF, word >> 24 & 0xFFFF, word & 0xFFFFFF)
 
 
 def _record_size(slots: int, text: bytes) -> int:
@@ -517,7 +529,7 @@ def _record_size(slots: int, text: bytes) -> int:
     return -(-words // RECORD_STEP) * RECORD_STEP
 
 
-def _walk(
+def _iter_records(
     raw: mmap.mmap | bytes, words: memoryview, end: int
 ) -> Iterator[tuple[int, Series | None]]:
     """Yield each record's word index and series, with None for a hole or an unusable record."""
@@ -530,7 +542,9 @@ def _walk(
         at += head.size
 
 
-def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _Head) -> Series | None:
+def _read_record(
+    raw: mmap.mmap | bytes, words: memoryview, at: int, head: _RecordHeader
+) -> Series | None:
     length = words[at + 1] >> 32 & 0xFFFF
     text_at = (at + RECORD_HEAD + head.slots) * 8
     if text_at + length > (at + head.size) * 8:
@@ -541,46 +555,50 @@ def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _Head
     name, *rest = text.decode("utf-8", "replace").split("\0")
     labels = tuple(zip(rest[::2], rest[1::2], strict=False))
     if name == OVERFLOW:
-        slots_due = OVERFLOW_SLOTS
+        expected_slots = OVERFLOW_SLOTS
     elif name in FAMILIES and FAMILIES[name].labels == tuple(label for label, _ in labels):
-        slots_due = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
+        expected_slots = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
     else:
         return None  # It was written by another version of Accord.
-    return Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == slots_due else None
+    return (
+        Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
+    )
 
 
 def _checksum(text: bytes, slots: int) -> int:
     return zlib.crc32(text, slots)
 
 
-def _encode(name: str, labels: Labels) -> bytes:
+def _encode_series_key(name: str, labels: Labels) -> bytes:
     words = (name, *(word.replace("\0", "\ufffd") for pair in labels for word in pair))
     return "\0".join(words).encode("utf-8", "replace")
 
 
-def _check(name: str, kind: MetricType, labels: dict[str, str]) -> Labels:
-    """Return the labels in the order of `FAMILIES`. Raise OurError for an undeclared metric."""
+def _validate_labels(name: str, kind: MetricType, labels: dict[str, str]) -> Labels:
+    """
+    Return the labels in the order of `FAMILIES`. Raise InternalError for an undeclared metric.
+    """
     found = FAMILIES.get(name)
     if found is None or found.kind is not kind or len(found.labels) != len(labels):
-        raise OurError(
+        raise InternalError(
             f"internal error: no {kind} metric {name} with labels {sorted(labels)} is declared in "
             "lb/telemetry/metric_names.py"
         )
     try:
         return tuple([(label, labels[label]) for label in found.labels])
     except KeyError as error:
-        raise OurError(
+        raise InternalError(
             f"internal error: the metric {name} lacks the label {error} that is declared in "
             "lb/telemetry/metric_names.py"
         ) from None
 
 
-def _names_in(labels: Labels) -> tuple[Name, ...]:
+def _series_owners(labels: Labels) -> tuple[OwnerKey, ...]:
     """Return the objects that own a series. It is removed when any of them is removed."""
     # The upstream label precedes the backend. With an empty backend, the upstream is the owner.
     if len(labels) > 1 and labels[1][0] == "backend" and labels[1][1]:
         return (("backend", labels[0][1], labels[1][1]),)
-    return tuple([pair for pair in labels if pair[1] and pair[0] in NAMED])
+    return tuple([pair for pair in labels if pair[1] and pair[0] in OWNER_LABELS])
 
 
 def scaled(value: int, scale: float) -> float:

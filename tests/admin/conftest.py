@@ -11,24 +11,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import PATIENCE, Office, office_in
+from admin_harness import PATIENCE, AdminHarness, admin_harness_in
 
 from lb.config.admin import ROLES, Token
 from lb.config.schema import Config
-from lb.registry import whole_plain
+from lb.registry import to_full_dict
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[Office]:
+def office(tmp_path: Path) -> Iterator[AdminHarness]:
     """An admin API whose registry is at revision 2 after loading the config file."""
-    with office_in(tmp_path) as opened:
+    with admin_harness_in(tmp_path) as opened:
         yield opened
 
 
 @pytest.fixture
-def trusted(tmp_path: Path) -> Iterator[Office]:
+def trusted(tmp_path: Path) -> Iterator[AdminHarness]:
     """The same on a Unix socket, whose callers may read secrets."""
-    with office_in(tmp_path, unix=True) as opened:
+    with admin_harness_in(tmp_path, unix=True) as opened:
         yield opened
 
 
@@ -58,19 +58,19 @@ def bearer(role: str) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def guarded(folder: Path) -> Iterator[Office]:
+def admin_with_tokens(folder: Path) -> Iterator[AdminHarness]:
     """Start an admin API with one token for each role."""
-    with Office(folder) as opened:
+    with AdminHarness(folder) as opened:
         opened.instance.config = with_admin(opened.instance.config, tokens=tokens())
         yield opened
 
 
-def by_of(office: Office, key: str = "127.0.0.1:9001") -> dict[str, Any]:
-    return whole_plain(office.instance.store.registry.upstreams["app"].backends[key].changed.by)
+def author_of(office: AdminHarness, key: str = "127.0.0.1:9001") -> dict[str, Any]:
+    return to_full_dict(office.instance.store.registry.upstreams["app"].backends[key].changed.by)
 
 
-def ask_head(
-    office: Office, method: str, path: str, body: Any, headers: dict[str, str]
+def send_headers(
+    office: AdminHarness, method: str, path: str, body: Any, headers: dict[str, str]
 ) -> tuple[int, str]:
     """Return a response's status and error code, without reading an endless stream."""
     connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)

@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 from typing import Any
 
-from lb.admin.traffic import COLUMNS, POINT_SECONDS, POINTS_MAX
+from lb.admin.traffic import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
 
 Plain = dict[str, Any]
 
@@ -46,7 +46,7 @@ def history() -> Plain:
         failing = 0.09 * math.exp(-(((i - 265) / 9) ** 2))
         slow = 1 + 14 * failing + 0.12 * math.sin(i / 7)
         point = {
-            "at": NOW - (POINTS_MAX - i) * POINT_SECONDS,
+            "at": NOW - (POINTS_MAX - i) * POINT_INTERVAL_S,
             **rates(swell, 0.002 + failing),
             "p50_ms": 6.1 * slow,
             "p99_ms": 48 * slow * slow,
@@ -56,7 +56,7 @@ def history() -> Plain:
             "queue": 0,
         }
         points.append([point[column] for column in COLUMNS])
-    return {"interval_s": POINT_SECONDS, "columns": COLUMNS, "points": points}
+    return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points}
 
 
 def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain:

@@ -12,9 +12,9 @@ from fake_admin import Asked, FakeAdmin, Page, fake_admin
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expect, sync_playwright
 from playwright.sync_api import Page as Tab
 
-from admin import dashboard_fixture as scene
-from lb.admin.dashboard import load_pages
-from lb.admin.middleware import HEADERS
+from admin import dashboard_fixture
+from lb.admin.dashboard import load_assets
+from lb.admin.middleware import SECURITY_HEADERS
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 PATIENCE_MS = 60_000.0  # Generous, because the machine may be busy.
@@ -52,11 +52,11 @@ class View:
         """Return the table row that contains a text."""
         return self.tab.locator("tbody tr:visible", has_text=text)
 
-    def press(self, name: str, within: Locator | None = None) -> None:
+    def click(self, name: str, within: Locator | None = None) -> None:
         """Click a button."""
         (within or self.tab).get_by_role("button", name=name, exact=True).click(timeout=PATIENCE_MS)
 
-    def shows(self, where: str | Locator, text: str | re.Pattern[str]) -> None:
+    def expect_text(self, where: str | Locator, text: str | re.Pattern[str]) -> None:
         """Wait until the element shows the text."""
         place = self.tab.locator(where) if isinstance(where, str) else where
         expect(place).to_contain_text(text, timeout=PATIENCE_MS)
@@ -93,7 +93,7 @@ def view_of(
         context.close()
 
 
-class Stage(FakeAdmin):
+class SampleAdmin(FakeAdmin):
     """A fake admin API that serves the sample data unless a test overrides it."""
 
     def answer(self, asked: Asked) -> tuple[int, Any]:
@@ -102,26 +102,26 @@ class Stage(FakeAdmin):
             return super().answer(Asked(asked.method, "/members", {}, asked.headers, None))
         if asked.method == "GET" and "/backends/" in asked.path:
             self.asked.append(asked)
-            return 200, scene.DETAILS
+            return 200, dashboard_fixture.DETAILS
         return super().answer(asked)
 
 
 @contextlib.contextmanager
-def stage() -> Iterator[Stage]:
+def stage() -> Iterator[SampleAdmin]:
     """Serve the dashboard with a scripted admin API."""
-    with fake_admin(kind=Stage) as fake:
-        assert isinstance(fake, Stage)
-        fake.headers = {"Content-Security-Policy": HEADERS["Content-Security-Policy"]}
-        for name, page in load_pages().items():
+    with fake_admin(kind=SampleAdmin) as fake:
+        assert isinstance(fake, SampleAdmin)
+        fake.headers = {"Content-Security-Policy": SECURITY_HEADERS["Content-Security-Policy"]}
+        for name, page in load_assets().items():
             path = "/" if name == "index.html" else f"/{name}"
-            fake.says(f"GET {path}", Page(page.content_type, page.plain))
-        for path, plain in scene.ANSWERS.items():
+            fake.says(f"GET {path}", Page(page.content_type, page.body))
+        for path, plain in dashboard_fixture.ANSWERS.items():
             fake.says(f"GET {path}", plain)
-        fake.says("GET /members", scene.instances())
-        fake.says("GET /v1/events", created(32))
+        fake.says("GET /members", dashboard_fixture.instances())
+        fake.says("GET /v1/events", first_event_frame(32))
         yield fake
 
 
-def created(first: int) -> str:
+def first_event_frame(first: int) -> str:
     """Return the first frame of an event stream."""
     return f'retry: 100\nevent: created\ndata: {{"revision": 31, "from": {first}}}\n\n'

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from lb.admin import server
-from lb.admin.operations import COVERS, Need
+from lb.admin.operations import ROLE_PERMISSIONS, Permission
 from lb.config.admin import ROLES
-from lb.ipc.endpoints import BackendRow, dialled
+from lb.ipc.endpoints import BackendRow, allowed_endpoints
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ("docs/how-to/admin-api-security.md", "SECURITY.md")
@@ -40,22 +40,22 @@ def operations() -> str:
     rows = [
         [
             f"`{row.method} {row.path}`",
-            *(MARKS[row.need in COVERS[role]] for role in ROLES),
+            *(MARKS[row.permission in ROLE_PERMISSIONS[role]] for role in ROLES),
             row.summary,
         ]
-        for row in server.operations()
-        if row.need is not Need.NOTHING
+        for row in server.all_operations()
+        if row.permission is not Permission.NOTHING
     ]
     return table(["Operation", *(f"`{role}`" for role in ROLES), "Description"], rows)
 
 
 def dials(role: str, endpoint: str) -> bool:
     """Whether an instance connects to a backend that this role added."""
-    if Need.REGISTER not in COVERS[role]:
+    if Permission.REGISTER not in ROLE_PERMISSIONS[role]:
         return False
     networks = () if role == "register" else None
-    row = BackendRow("a", endpoint, 1, "active", False, by_file=False, networks=networks)
-    return bool(dialled(row, {}, {ADMIN}))
+    row = BackendRow("a", endpoint, 1, "active", False, from_file=False, networks=networks)
+    return bool(allowed_endpoints(row, {}, {ADMIN}))
 
 
 def reach() -> str:
@@ -70,13 +70,14 @@ def reach() -> str:
 def roles() -> str:
     """Return a summary of each role's permissions."""
     needs = {
-        "Read status, traffic, events and config": Need.READ,
-        "Register backends with a TTL": Need.REGISTER,
-        "Change backends and splits, use locks, block clients, purge the cache": Need.WRITE,
-        "Reload, stop, roll out configs, manage the cluster": Need.ADMIN,
+        "Read status, traffic, events and config": Permission.READ,
+        "Register backends with a TTL": Permission.REGISTER,
+        "Change backends and splits, use locks, block clients, purge the cache": Permission.WRITE,
+        "Reload, stop, roll out configs, manage the cluster": Permission.ADMIN,
     }
     rows = [
-        [f"`{role}`", *(MARKS[need in COVERS[role]] for need in needs.values())] for role in ROLES
+        [f"`{role}`", *(MARKS[need in ROLE_PERMISSIONS[role]] for need in needs.values())]
+        for role in ROLES
     ]
     return table(["Role", *needs], rows)
 
@@ -84,7 +85,7 @@ def roles() -> str:
 TABLES: Final = {"operations": operations, "reach": reach, "roles": roles}
 
 
-def written_anew(text: str) -> str:
+def regenerate(text: str) -> str:
     """Return a page with its tables regenerated."""
     return TABLE.sub(lambda found: found[1] + TABLES[found[2]]() + found[3], text)
 
@@ -92,4 +93,4 @@ def written_anew(text: str) -> str:
 if __name__ == "__main__":
     for page in PAGES:
         path = ROOT / page
-        path.write_text(written_anew(path.read_text()))
+        path.write_text(regenerate(path.read_text()))

@@ -9,20 +9,20 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, PATIENCE, Answer, Office
+from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
 
 from lb.admin import actions
-from lb.admin.explain import Question, explain, serving_of
+from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request
 from lb.admin.problems import ApiProblem
 from lb.config.schema import Config
-from lb.ipc.config_snapshot import Composer, Sources
+from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry
 
 # --- Actions ----------------------------------------------------------------------------------
 
 
-def test_successful_reload_reports_what_changed(office: Office) -> None:
+def test_successful_reload_reports_what_changed(office: AdminHarness) -> None:
     path = office.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
@@ -33,7 +33,7 @@ def test_successful_reload_reports_what_changed(office: Office) -> None:
     assert office.ask("POST", "/v1/config/reload").plain["changed"] == []
 
 
-def test_invalid_config_returns_the_errors_of_lb_check(office: Office) -> None:
+def test_invalid_config_returns_the_errors_of_lb_check(office: AdminHarness) -> None:
     office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
 
     answer = office.ask("POST", "/v1/config/reload", {})
@@ -47,7 +47,10 @@ def test_invalid_config_returns_the_errors_of_lb_check(office: Office) -> None:
 
 @pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
 def test_stop_request_is_forwarded(
-    office: Office, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
+    office: AdminHarness,
+    body: dict[str, str],
+    drain: float | None,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.INFO, logger="lb.audit"):
         answer = office.ask("POST", "/v1/stop", body)
@@ -61,12 +64,12 @@ def test_stop_request_is_forwarded(
 
 
 @pytest.mark.parametrize("body", [{"drain": 20}, {"drain": "soon"}, {"drian": "2s"}])
-def test_malformed_stop_request_stops_nothing(office: Office, body: dict[str, Any]) -> None:
+def test_malformed_stop_request_stops_nothing(office: AdminHarness, body: dict[str, Any]) -> None:
     assert office.ask("POST", "/v1/stop", body).code == "bad-request"
     assert office.instance.stopped_with == []
 
 
-def test_upgrade_returns_the_new_process_or_the_failure_reason(office: Office) -> None:
+def test_upgrade_returns_the_new_process_or_the_failure_reason(office: AdminHarness) -> None:
     answer = office.ask("POST", "/v1/upgrade", {})
     assert (answer.status, answer.plain) == (202, {"upgrading": True, "pid": 4711})
 
@@ -81,16 +84,16 @@ def test_upgrade_returns_the_new_process_or_the_failure_reason(office: Office) -
 # --- Routing explanations ---------------------------------------------------------------------
 
 
-def explained(office: Office, **question: Any) -> dict[str, Any]:
+def explained(office: AdminHarness, **question: Any) -> dict[str, Any]:
     body = {"method": "GET", "url": "http://x.example/", **question}
     answer = office.ask("POST", "/v1/explain", body)
     assert answer.status == 200, answer.body
     return dict(answer.plain)
 
 
-def test_explain_reports_the_route_and_candidate_backends(office: Office) -> None:
+def test_explain_reports_the_route_and_candidate_backends(office: AdminHarness) -> None:
     office.ask("PATCH", FIRST, {"state": "draining"})
-    office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
+    office.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
 
     plain = explained(office, url="http://x.example/a/../b")
 
@@ -106,10 +109,10 @@ def test_explain_reports_the_route_and_candidate_backends(office: Office) -> Non
     assert explained(office, url="http://x.example/ö")["path"] == "/%C3%B6"
 
 
-def test_explain_allows_for_backends_awaiting_their_first_check(office: Office) -> None:
+def test_explain_allows_for_backends_awaiting_their_first_check(office: AdminHarness) -> None:
     """After a reload adds a health check, workers keep using such a backend."""
-    office.judge("app", "127.0.0.1:9001", Health.CHECKING)
-    office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
+    office.set_health("app", "127.0.0.1:9001", Health.CHECKING)
+    office.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
 
     first, second = explained(office)["candidates"]
 
@@ -130,7 +133,11 @@ def test_explain_allows_for_backends_awaiting_their_first_check(office: Office) 
     ],
 )
 def test_explain_reports_each_possible_outcome(
-    office: Office, question: dict[str, Any], answer: str, status: int | None, route: str | None
+    office: AdminHarness,
+    question: dict[str, Any],
+    answer: str,
+    status: int | None,
+    route: str | None,
 ) -> None:
     plain = explained(office, **question)
 
@@ -153,10 +160,10 @@ def test_explain_reports_the_response_of_the_ready_path(
     listener = {"address": ":80", "ready_path": "/-/ready", "upstream": "app"}
     upstream = {"backends": ["127.0.0.1:9001"]}
     config = Config.model_validate({"listener": {"web": listener}, "upstream": {"app": upstream}})
-    sources = Sources(config, Registry("id"), isolated=how == "isolated")
-    serving = serving_of(Composer("a", "lb-0").compose(sources, 1))
+    sources = SnapshotInputs(config, Registry("id"), isolated=how == "isolated")
+    serving = decode_snapshot(SnapshotBuilder("a", "lb-0").build(sources, 1))
 
-    plain = explain(Question("GET", url), serving, stopping=how == "stopping")
+    plain = explain_request(ExplainRequest("GET", url), serving, stopping=how == "stopping")
     assert plain.get("status") == status
 
 
@@ -166,15 +173,17 @@ def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
     config = Config.model_validate(
         {"listener": {"plain": plain, "secure": secure}, "upstream": {"app": {}}}
     )
-    serving = serving_of(Composer("a", "lb-0").compose(Sources(config, Registry("id")), 1))
+    serving = decode_snapshot(
+        SnapshotBuilder("a", "lb-0").build(SnapshotInputs(config, Registry("id")), 1)
+    )
 
-    assert explain(Question("GET", "https://x.org/"), serving)["listener"] == "secure"
-    assert explain(Question("GET", "http://x.org/"), serving)["listener"] == "plain"
+    assert explain_request(ExplainRequest("GET", "https://x.org/"), serving)["listener"] == "secure"
+    assert explain_request(ExplainRequest("GET", "http://x.org/"), serving)["listener"] == "plain"
     with pytest.raises(ApiProblem, match="cannot determine the listener"):
-        explain(Question("GET", "https://x.org:9443/"), serving)
+        explain_request(ExplainRequest("GET", "https://x.org:9443/"), serving)
 
 
-def test_explain_reports_a_removed_upgrade_header(office: Office) -> None:
+def test_explain_reports_a_removed_upgrade_header(office: AdminHarness) -> None:
     def because(upgrade: str) -> str:
         return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
 
@@ -182,9 +191,9 @@ def test_explain_reports_a_removed_upgrade_header(office: Office) -> None:
     assert "Upgrade" not in because("WebSocket")
 
 
-def test_explain_reports_when_health_is_ignored(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY)
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY)
+def test_explain_reports_when_health_is_ignored(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
     plain = explained(office)
 
@@ -203,31 +212,31 @@ def test_explain_reports_when_health_is_ignored(office: Office) -> None:
         {"method": "GET", "url": "/", "haeders": []},
     ],
 )
-def test_invalid_explain_request_is_rejected(office: Office, body: dict[str, Any]) -> None:
+def test_invalid_explain_request_is_rejected(office: AdminHarness, body: dict[str, Any]) -> None:
     assert office.ask("POST", "/v1/explain", body).code == "bad-request"
 
 
 def test_requests_waiting_for_a_plugin_trial_are_limited(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go_on = threading.Event()
+    resume = threading.Event()
 
     async def try_plugins(*_: object) -> list[dict[str, Any]]:
-        await asyncio.to_thread(go_on.wait, PATIENCE)
+        await asyncio.to_thread(resume.wait, PATIENCE)
         return []
 
-    monkeypatch.setattr(actions, "try_plugins", try_plugins)
+    monkeypatch.setattr(actions, "dry_run_plugins", try_plugins)
     path = office.instance.path
     path.write_text('[plugins]\nuse = "request_id"\n' + path.read_text())
     assert office.ask("POST", "/v1/config/reload").status == 200
 
-    def ask(_: int) -> Answer:
+    def ask(_: int) -> AdminResponse:
         return office.ask("POST", "/v1/explain", {"method": "GET", "url": "http://x.example/"})
 
     with ThreadPoolExecutor(actions.WAITING_MAX + 1) as callers:
         asked = [callers.submit(ask, number) for number in range(actions.WAITING_MAX + 1)]
         refused = next(as_completed(asked)).result()
-        go_on.set()
+        resume.set()
         statuses = sorted(each.result().status for each in asked)
 
     assert refused.code == "busy"
@@ -235,7 +244,7 @@ def test_requests_waiting_for_a_plugin_trial_are_limited(
     assert ask(0).status == 200
 
 
-def test_explain_finds_the_listener_by_port(office: Office) -> None:
+def test_explain_finds_the_listener_by_port(office: AdminHarness) -> None:
     path = office.instance.path
     path.write_text(
         path.read_text()

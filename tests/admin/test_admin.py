@@ -15,28 +15,27 @@ from socket import create_connection
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, Answer, Office, office_in
+from admin_harness import APP, FIRST, PATIENCE, AdminHarness, AdminResponse, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from admin.dashboard_fixture import exchange
 from lb import __version__
-from lb.admin import actions, connections
-from lb.admin import request_history as exchanges
-from lb.admin.explain import Serving, serving_of
-from lb.admin.middleware import BODY_BYTES_MAX, host_name
-from lb.admin.problems import KINDS, ApiProblem
-from lb.admin.reads import entry_of
-from lb.admin.recent_stats import TURNS, Recent
-from lb.admin.server import document
+from lb.admin import actions, connections, request_history
+from lb.admin.explain import DecodedSnapshot, decode_snapshot
+from lb.admin.middleware import BODY_BYTES_MAX, strip_port
+from lb.admin.problems import PROBLEM_KINDS, ApiProblem
+from lb.admin.reads import upstream_entry
+from lb.admin.recent_stats import WINDOW_SAMPLES, RecentStats
+from lb.admin.server import openapi_document
 from lb.config.schema import Admin
-from lb.ipc.config_snapshot import Edition
+from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health
-from lb.registry import By, PutBackend
+from lb.registry import Actor, PutBackend
 
 # --- Read operations --------------------------------------------------------------------------
 
 
-def test_status_has_the_expected_fields(office: Office) -> None:
+def test_status_has_the_expected_fields(office: AdminHarness) -> None:
     plain = office.get("/v1/status").plain
 
     assert plain["name"] == "a"
@@ -51,7 +50,7 @@ def test_status_has_the_expected_fields(office: Office) -> None:
     assert {"term", "state"} <= set(group)
 
 
-def test_upstream_has_the_expected_fields(office: Office) -> None:
+def test_upstream_has_the_expected_fields(office: AdminHarness) -> None:
     answer = office.get(APP)
     plain = answer.plain
 
@@ -71,7 +70,7 @@ def test_upstream_has_the_expected_fields(office: Office) -> None:
     assert [each["address"] for each in first["endpoints"]] == ["127.0.0.1:9001"]
 
 
-def test_upstreams_are_listed_in_config_order(office: Office) -> None:
+def test_upstreams_are_listed_in_config_order(office: AdminHarness) -> None:
     plain = office.get("/v1/upstreams").plain
 
     assert [each["name"] for each in plain["upstreams"]] == ["app", "images"]
@@ -79,7 +78,7 @@ def test_upstreams_are_listed_in_config_order(office: Office) -> None:
 
 
 def test_upstream_missing_from_the_registry_is_shown_from_the_config(
-    office: Office,
+    office: AdminHarness,
 ) -> None:
     text = office.instance.path.read_text()
     office.instance.path.write_text(text + '\n[upstream.new]\nbackends = ["127.0.0.1:9009"]\n')
@@ -92,20 +91,20 @@ def test_upstream_missing_from_the_registry_is_shown_from_the_config(
     assert plain["backends"][0]["changed"] is None
 
 
-def test_concurrent_changes_do_not_break_a_response_being_built(office: Office) -> None:
+def test_concurrent_changes_do_not_break_a_response_being_built(office: AdminHarness) -> None:
     """A thread builds the response while addresses change and upstreams are removed."""
     answers = cycle([("127.0.0.1:1",), ("127.0.0.1:1", "127.0.0.2:1")])
-    office.propose(PutBackend(upstream="app", key="app.example:1", by=By(), at=1.0))
+    office.propose(PutBackend(upstream="app", key="app.example:1", by=Actor(), at=1.0))
     office.instance.resolved = lambda: {"app.example:1": next(answers)}  # type: ignore[method-assign]
 
     assert office.get("/v1/upstreams").status == 200
     assert office.get(APP).status == 200
-    assert entry_of(office.instance, "gone").backends == {}
+    assert upstream_entry(office.instance, "gone").backends == {}
 
 
-def test_health_and_the_last_check_are_shown(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+def test_health_and_the_last_check_are_shown(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
 
     first, second = office.get(APP).plain["backends"]
 
@@ -121,7 +120,7 @@ def test_health_and_the_last_check_are_shown(office: Office) -> None:
     assert office.backend("one", "images")["health"] == "unchecked"
 
 
-def test_counters_of_a_backend_are_shown(office: Office) -> None:
+def test_counters_of_a_backend_are_shown(office: AdminHarness) -> None:
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     view = office.instance.meters.view
     view[office.instance.meters.counter("lb_backend_requests_total", **labels, code="2xx")] += 7
@@ -139,28 +138,28 @@ def test_counters_of_a_backend_are_shown(office: Office) -> None:
     assert 2.5 <= first["latency_ms"]["p99"] <= 5
 
 
-def test_latencies_cover_the_last_minute(office: Office) -> None:
+def test_latencies_cover_the_last_minute(office: AdminHarness) -> None:
     instance = office.instance
     base = instance.meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend="b")
-    recent = Recent(instance)
+    recent = RecentStats(instance)
     instance.meters.observe(base, 2.5)  # Before the first sample.
-    recent.turn(instance.reading())
+    recent.take_sample(instance.read_counters())
     instance.meters.observe(base, 0.004)
 
     def p99() -> Any:
-        return recent.of_backend(instance.reading(), "app", "b")["p99"]
+        return recent.backend_latency(instance.read_counters(), "app", "b")["p99"]
 
     assert p99() <= 5
-    for _ in range(TURNS):
-        recent.turn(instance.reading())
+    for _ in range(WINDOW_SAMPLES):
+        recent.take_sample(instance.read_counters())
         assert p99() <= 5, "the first picture is still there"
-    recent.turn(instance.reading())
+    recent.take_sample(instance.read_counters())
     assert p99() is None
 
 
-def test_failing_backend_is_reported(office: Office) -> None:
+def test_failing_backend_is_reported(office: AdminHarness) -> None:
     instance, meters = office.instance, office.instance.meters
-    recent = Recent(instance)
+    recent = RecentStats(instance)
 
     def counter(backend: str, end: str, upstream: str = "shop") -> int:
         place = {"upstream": upstream, "backend": backend}
@@ -169,11 +168,11 @@ def test_failing_backend_is_reported(office: Office) -> None:
         return meters.counter("lb_backend_errors_total", **place, kind=end)
 
     def said() -> dict[str, str]:
-        found = recent.troubles(instance.reading())["backends_in_trouble"]
+        found = recent.problem_summary(instance.read_counters())["backends_in_trouble"]
         return {each["backend"]: each["reason"] for each in found}
 
     meters.view[counter("a", "5xx")] += 900  # Old errors.
-    recent.turn(instance.reading())
+    recent.take_sample(instance.read_counters())
     for backend, end, count in (
         ("a", "2xx", 100), ("b", "2xx", 20), ("b", "5xx", 10), ("b", "reset", 2), ("c", "5xx", 4),
         ("d", "2xx", 100), ("d", "5xx", 9), ("e", "abandoned", 5),
@@ -190,15 +189,15 @@ def test_failing_backend_is_reported(office: Office) -> None:
         "b": "12 of its last 32 requests failed: it returns 5xx",
         "e": "5 of its last 5 requests failed: clients disconnect before it responds",
     }
-    recent.turn(instance.reading())
+    recent.take_sample(instance.read_counters())
     assert said()["f"].startswith("its median response time is ")
     assert "g" not in said()
-    for _ in range(TURNS):
-        recent.turn(instance.reading())
+    for _ in range(WINDOW_SAMPLES):
+        recent.take_sample(instance.read_counters())
     assert said() == {}
 
 
-def test_traffic_is_summed(office: Office) -> None:
+def test_traffic_is_summed(office: AdminHarness) -> None:
     meters = office.instance.meters
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     meters.view[meters.counter("lb_requests_total", **labels, code="200")] += 5
@@ -216,7 +215,7 @@ def test_traffic_is_summed(office: Office) -> None:
     assert traffic["plugins_off"] == ["tea"]
 
 
-def test_removed_backend_is_listed_until_its_last_request_ends(office: Office) -> None:
+def test_removed_backend_is_listed_until_its_last_request_ends(office: AdminHarness) -> None:
     meters = office.instance.meters
     slot = meters.gauge("lb_backend_requests_in_flight", upstream="app", backend="127.0.0.1:9001")
     meters.view[slot] = 1
@@ -229,7 +228,7 @@ def test_removed_backend_is_listed_until_its_last_request_ends(office: Office) -
     assert office.get(APP).plain["leaving"] == []
 
 
-def test_active_config_is_shown_with_units(office: Office) -> None:
+def test_active_config_is_shown_with_units(office: AdminHarness) -> None:
     plain = office.get("/v1/config").plain
 
     assert plain["config"]["upstream"]["app"]["health"]["path"] == "/healthz"
@@ -247,15 +246,17 @@ def test_active_config_is_shown_with_units(office: Office) -> None:
         ("/v1/locks/one", "not-found"),
     ],
 )
-def test_missing_resource_returns_a_problem_response(office: Office, path: str, code: str) -> None:
+def test_missing_resource_returns_a_problem_response(
+    office: AdminHarness, path: str, code: str
+) -> None:
     assert office.get(path).code == code
 
 
-def test_request_lookup_lists_unreachable_members(office: Office) -> None:
+def test_request_lookup_lists_unreachable_members(office: AdminHarness) -> None:
     """The client got the ID from a response, so some member served the request."""
     for name in "bc":
-        office.instance.group.joined(name)
-    office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
+        office.instance.cluster.add_fake_member(name)
+    office.instance.cluster.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
 
     detail = office.get("/v1/requests/1-1").plain["detail"]
     assert detail == "no record of request 1-1 was found; these members could not be reached: c"
@@ -264,11 +265,11 @@ def test_request_lookup_lists_unreachable_members(office: Office) -> None:
 @pytest.mark.parametrize(
     "query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"]
 )
-def test_non_numeric_parameter_is_a_client_error(office: Office, query: str) -> None:
+def test_non_numeric_parameter_is_a_client_error(office: AdminHarness, query: str) -> None:
     assert office.get(f"/v1/changes?{query}").code == "bad-request"
 
 
-def test_wrong_method_lists_the_allowed_methods(office: Office) -> None:
+def test_wrong_method_lists_the_allowed_methods(office: AdminHarness) -> None:
     answer = office.ask("PUT", "/v1/status", {})
 
     assert answer.code == "method-not-allowed"
@@ -279,17 +280,17 @@ def test_wrong_method_lists_the_allowed_methods(office: Office) -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:9900", "127.0.0.1:9900", "[::1]:9900"])
-def test_own_host_is_accepted(office: Office, host: str) -> None:
+def test_own_host_is_accepted(office: AdminHarness, host: str) -> None:
     assert office.get("/v1/status", Host=host).status == 200
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "127.0.0.1.nip.io", ""])
 @pytest.mark.parametrize("path", ["/", "/v1/status", "/metrics", "/nothing"])
-def test_host_open_to_dns_rebinding_is_rejected(office: Office, host: str, path: str) -> None:
+def test_host_open_to_dns_rebinding_is_rejected(office: AdminHarness, host: str, path: str) -> None:
     assert office.get(path, Host=host).code == "host-not-allowed"
 
 
-def test_host_in_admin_hosts_is_accepted(office: Office) -> None:
+def test_host_in_admin_hosts_is_accepted(office: AdminHarness) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n'
     )
@@ -298,7 +299,7 @@ def test_host_in_admin_hosts_is_accepted(office: Office) -> None:
     assert office.get("/v1/status", Host="lb.example:9900").status == 200
 
 
-def test_admin_hosts_may_be_wildcards(office: Office) -> None:
+def test_admin_hosts_may_be_wildcards(office: AdminHarness) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n'
     )
@@ -314,18 +315,18 @@ def test_admin_hosts_may_be_wildcards(office: Office) -> None:
     [("a.example:80", "a.example"), ("[::1]:80", "::1"), ("[::1]", "::1"), ("A", "a"), ("", "")],
 )
 def test_host_check_ignores_the_port(text: str, name: str) -> None:
-    assert host_name(text) == name
+    assert strip_port(text) == name
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
-def test_cross_origin_request_is_rejected(office: Office, origin: str, method: str) -> None:
+def test_cross_origin_request_is_rejected(office: AdminHarness, origin: str, method: str) -> None:
     answer = office.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{office.port}")
 
     assert (answer.status, answer.code) == (403, "origin-not-allowed")
 
 
-def test_same_origin_request_is_accepted(office: Office) -> None:
+def test_same_origin_request_is_accepted(office: AdminHarness) -> None:
     host = f"localhost:{office.port}"
 
     answer = office.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
@@ -334,7 +335,7 @@ def test_same_origin_request_is_accepted(office: Office) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
-def test_body_without_json_content_type_is_rejected(office: Office, kind: str) -> None:
+def test_body_without_json_content_type_is_rejected(office: AdminHarness, kind: str) -> None:
     headers: dict[str, Any] = {"Content_Type": kind} if kind else {}
 
     answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
@@ -349,13 +350,13 @@ HALF_A_PAIR = b'{"\\ud800": 1}'  # A lone surrogate: JSON can express it, but UT
 
 
 @pytest.mark.parametrize("data", [b"{", b"\xff", b"[" * 100_000, b'"x"', b"NaN", HALF_A_PAIR])
-def test_body_that_is_not_a_json_object_is_rejected(office: Office, data: bytes) -> None:
+def test_body_that_is_not_a_json_object_is_rejected(office: AdminHarness, data: bytes) -> None:
     answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
     assert answer.code == "bad-request"
 
 
-def test_body_size_is_limited(office: Office) -> None:
+def test_body_size_is_limited(office: AdminHarness) -> None:
     data = b" " * (BODY_BYTES_MAX + 1)
 
     answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
@@ -363,8 +364,8 @@ def test_body_size_is_limited(office: Office) -> None:
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_slow_body_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.admin.middleware.BODY_SECONDS_MAX", 0.05)
+def test_slow_body_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lb.admin.middleware.BODY_TIMEOUT_S", 0.05)
     with closing(HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)) as connection:
         connection.putrequest("PATCH", FIRST)
         connection.putheader("Content-Type", "application/json")
@@ -377,7 +378,7 @@ def test_slow_body_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_bug_is_logged_and_its_traceback_is_not_returned(
-    office: Office, caplog: pytest.LogCaptureFixture
+    office: AdminHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     office.instance.broken = True
 
@@ -394,7 +395,7 @@ def test_bug_is_logged_and_its_traceback_is_not_returned(
     "octets", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)]
 )
 def test_invalid_http_gets_a_response_and_is_not_logged(
-    office: Office, octets: bytes, caplog: pytest.LogCaptureFixture
+    office: AdminHarness, octets: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     gc.collect()  # Garbage from earlier tests may log when it is collected.
     caplog.clear()
@@ -404,7 +405,7 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
                 client.sendall(octets)
                 response = HTTPResponse(client)
                 response.begin()
-                answer = Answer(response)
+                answer = AdminResponse(response)
                 assert (answer.status, answer.code) == (400, "bad-request")
                 assert answer.headers["X-Content-Type-Options"] == "nosniff"
                 assert octets[:20] not in answer.body
@@ -419,9 +420,9 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
 def test_missing_request_headers_time_out(
     tmp_path: Path, octets: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "HEAD_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 0.1)
     with (
-        office_in(tmp_path) as office,
+        admin_harness_in(tmp_path) as office,
         closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client,
     ):
         client.sendall(octets)
@@ -435,7 +436,7 @@ PATCH_HEAD = (
 ).encode()
 
 
-def test_fragmented_request_headers_are_accepted(office: Office) -> None:
+def test_fragmented_request_headers_are_accepted(office: AdminHarness) -> None:
     with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client:
         for octet in PATCH_HEAD:
             client.sendall(bytes((octet,)))
@@ -447,9 +448,9 @@ def test_header_timeout_does_not_apply_to_the_body(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The header timeout ends once the headers are complete, however they were fragmented."""
-    monkeypatch.setattr(connections, "HEAD_SECONDS_MAX", 3.0)
+    monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 3.0)
     with (
-        office_in(tmp_path) as office,
+        admin_harness_in(tmp_path) as office,
         closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client,
     ):
         client.sendall(PATCH_HEAD[:-1])
@@ -466,7 +467,7 @@ def test_connection_over_the_limit_is_closed_if_all_others_are_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
-    with office_in(tmp_path) as office:
+    with admin_harness_in(tmp_path) as office:
         connection = HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
         with closing(connection):
             connection.request("GET", "/v1/events")
@@ -477,7 +478,7 @@ def test_connection_over_the_limit_is_closed_if_all_others_are_busy(
 
 
 def test_unix_socket_needs_no_browser_protections(tmp_path: Path) -> None:
-    with office_in(tmp_path, unix=True) as office:
+    with admin_harness_in(tmp_path, unix=True) as office:
         assert office.get("/v1/status", Host="anything").status == 200
         answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}')
         assert answer.plain["backend"]["weight"] == 2
@@ -486,7 +487,7 @@ def test_unix_socket_needs_no_browser_protections(tmp_path: Path) -> None:
 # --- Probes, metrics and dashboard ------------------------------------------------------------
 
 
-def test_probes_reflect_the_instance_state(office: Office) -> None:
+def test_probes_reflect_the_instance_state(office: AdminHarness) -> None:
     assert office.get("/livez").status == 200
     assert office.get("/readyz").plain == {"ready": True}
 
@@ -498,7 +499,7 @@ def test_probes_reflect_the_instance_state(office: Office) -> None:
     assert office.instance.asked == 3
 
 
-def test_probe_listener_serves_three_paths(office: Office) -> None:
+def test_probe_listener_serves_three_paths(office: AdminHarness) -> None:
     port = office.probe_port
     for path in ("/livez", "/readyz", "/metrics"):
         assert office.ask("GET", path, port=port, Host="prometheus.example").status == 200
@@ -507,8 +508,8 @@ def test_probe_listener_serves_three_paths(office: Office) -> None:
     assert office.ask("DELETE", FIRST, port=port).status == 404
 
 
-def test_metrics_cover_backends_and_config(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY)
+def test_metrics_cover_backends_and_config(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
     office.ask("PATCH", f"{APP}/backends/127.0.0.1:9002", {"weight": 7})
 
     answer = office.get("/metrics")
@@ -532,7 +533,9 @@ def test_metrics_cover_backends_and_config(office: Office) -> None:
     "on_disk",
     ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"],
 )
-def test_config_on_disk_metric_has_exactly_one_active_state(office: Office, on_disk: str) -> None:
+def test_config_on_disk_metric_has_exactly_one_active_state(
+    office: AdminHarness, on_disk: str
+) -> None:
     office.instance.on_disk = on_disk
     lines = office.get("/metrics").body.decode().splitlines()
     true = [
@@ -541,14 +544,14 @@ def test_config_on_disk_metric_has_exactly_one_active_state(office: Office, on_d
     assert true == [f'lb_config_on_disk{{state="{on_disk.partition(":")[0]}"}} 1.0']
 
 
-def test_openmetrics_is_negotiated(office: Office) -> None:
+def test_openmetrics_is_negotiated(office: AdminHarness) -> None:
     answer = office.get("/metrics", Accept="application/openmetrics-text;version=1.0.0")
 
     assert answer.headers.get_content_type() == "application/openmetrics-text"
     assert answer.body.endswith(b"# EOF\n")
 
 
-def test_dashboard_uses_only_its_own_assets(office: Office) -> None:
+def test_dashboard_uses_only_its_own_assets(office: AdminHarness) -> None:
     page = office.get("/")
 
     assert page.status == 200
@@ -569,10 +572,10 @@ def test_dashboard_uses_only_its_own_assets(office: Office) -> None:
     assert packed.headers["Content-Encoding"] == "gzip"
 
 
-def test_openapi_lists_every_path(office: Office) -> None:
+def test_openapi_lists_every_path(office: AdminHarness) -> None:
     served = office.get("/openapi.json").plain
 
-    assert served == json.loads(json.dumps(document()))
+    assert served == json.loads(json.dumps(openapi_document()))
     names = set()
     for path, operations in served["paths"].items():
         for method, operation in operations.items():
@@ -587,8 +590,8 @@ def test_openapi_lists_every_path(office: Office) -> None:
 
 def test_openapi_has_the_details_that_client_generators_need() -> None:
     """List item types, integer widths, extensible responses and the server."""
-    left = [document()]
-    assert document()["servers"][0]["url"] == f"http://{Admin().address}"
+    left = [openapi_document()]
+    assert openapi_document()["servers"][0]["url"] == f"http://{Admin().address}"
     while left:
         each = left.pop()
         if isinstance(each, dict):
@@ -601,10 +604,10 @@ def test_openapi_has_the_details_that_client_generators_need() -> None:
 def test_problem_response_includes_its_status() -> None:
     problem = ApiProblem("would-empty", "none left", "add one", upstream="app")
 
-    assert problem.as_plain() == {
+    assert problem.to_dict() == {
         "type": "urn:accord:would-empty",
         "code": "would-empty",
-        "title": KINDS["would-empty"].title,
+        "title": PROBLEM_KINDS["would-empty"].title,
         "status": 409,
         "detail": "none left",
         "hint": "add one",
@@ -613,18 +616,18 @@ def test_problem_response_includes_its_status() -> None:
 
 
 def test_worker_snapshots_are_read_off_the_event_loop(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     where: list[str] = []
 
-    def read(edition: Edition) -> Serving:
+    def read(edition: ConfigSnapshot) -> DecodedSnapshot:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             where.append("beside")
-        return serving_of(edition)
+        return decode_snapshot(edition)
 
-    for module in (actions, exchanges):
+    for module in (actions, request_history):
         monkeypatch.setattr(module, "serving_of", read)
     office.instance.remembered.append(exchange(4, "/x", 502, "backend_reset", id="1-1"))
 

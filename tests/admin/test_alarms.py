@@ -8,44 +8,44 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
 from cli.harness import run
 from lb.admin.alarms import ALARMS
 
 
-def clients_wait(office: Office) -> None:
+def clients_wait(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.gauge("lb_worker_accept_paused", worker="0")] = 1
 
 
-def clients_are_turned_away(office: Office) -> None:
+def reject_clients(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[
         meters.counter("lb_limit_rejections_total", listener="web", limit="connections")
     ] += 12
 
 
-def the_disk_is_slow(office: Office) -> None:
-    office.instance.group.more = {"sync_times": (0.9, 2.1, 1.2)}
+def the_disk_is_slow(office: AdminHarness) -> None:
+    office.instance.cluster.more = {"sync_times": (0.9, 2.1, 1.2)}
 
 
-def a_plugin_is_off(office: Office) -> None:
+def a_plugin_is_off(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
 
 
-def lines_are_lost(office: Office) -> None:
+def lines_are_lost(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.counter("lb_access_log_dropped_total", worker="0")] = 7
 
 
-def a_log_was_rotated_badly(office: Office) -> None:
+def a_log_was_rotated_badly(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.gauge("lb_access_log_stale", worker="0")] = 1
 
 
-def a_proxy_is_unknown(office: Office) -> None:
+def a_proxy_is_unknown(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
     meters.view[
@@ -53,17 +53,17 @@ def a_proxy_is_unknown(office: Office) -> None:
     ] += 1
 
 
-def requests(office: Office, **codes: int) -> None:
+def requests(office: AdminHarness, **codes: int) -> None:
     meters, labels = office.instance.meters, {"listener": "web", "route": "", "upstream": "app"}
     for code, count in codes.items():
         slot = meters.counter("lb_requests_total", **labels, method="GET", code=code[1:])
         meters.view[slot] += count
 
 
-def a_route_is_gone(office: Office) -> None:
+def remove_a_route(office: AdminHarness) -> None:
     history = office.admin.alarms._history
     for _ in range(5):
-        history.turn(office.instance.reading())
+        history.take_sample(office.instance.read_counters())
         requests(office, _200=99, _404=1)
     requests(office, _404=50)
 
@@ -72,17 +72,17 @@ def a_route_is_gone(office: Office) -> None:
     ("name", "happens", "words"),
     [
         ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
-        ("accept-paused", clients_are_turned_away, "WAITING (12 recently rejected)"),
+        ("accept-paused", reject_clients, "WAITING (12 recently rejected)"),
         ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
         ("plugin-off", a_plugin_is_off, "plugin tea is disabled"),
         ("log-lost", lines_are_lost, "7 access log lines were recently dropped"),
         ("log-stale", a_log_was_rotated_badly, "can be opened again"),
         ("unknown-proxy", a_proxy_is_unknown, "add the proxy to listener.web.trusted_proxies"),
-        ("client-errors", a_route_is_gone, "mostly 404 (normally 1%)"),
+        ("client-errors", remove_a_route, "mostly 404 (normally 1%)"),
     ],
 )
 def test_every_view_reports_the_alarm(
-    office: Office, name: str, happens: Callable[[Office], None], words: str
+    office: AdminHarness, name: str, happens: Callable[[AdminHarness], None], words: str
 ) -> None:
     assert office.get("/v1/status").plain["alarms"] == []
 
@@ -112,32 +112,32 @@ def test_every_view_reports_the_alarm(
     ],
 )
 def test_unopenable_log_alarm_includes_the_reason(
-    office: Office, tmp_path: Path, make: Callable[[Path], object], words: str
+    office: AdminHarness, tmp_path: Path, make: Callable[[Path], object], words: str
 ) -> None:
-    folder = tmp_path / "log"
-    make(folder)
-    path = folder / "access.log"
+    directory = tmp_path / "log"
+    make(directory)
+    path = directory / "access.log"
     log = office.instance.config.access_log.model_copy(update={"output": str(path)})
     office.instance.config = office.instance.config.model_copy(update={"access_log": log})
-    said = f"{path} cannot be opened: {words.format(folder=folder)}"
+    said = f"{path} cannot be opened: {words.format(folder=directory)}"
     for happens in (a_log_was_rotated_badly, lines_are_lost):
         happens(office)
 
     assert run("status", office=office).stdout.count(said) == 2, "what is lost, and the old file"
 
 
-def test_full_disk_is_reported(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
     monkeypatch.setattr(os, "statvfs", lambda path: full)
 
     assert "the disk that holds node.data_dir is full" in run("status", office=office).stdout
 
 
-def test_usual_error_rate_raises_no_alarm(office: Office) -> None:
+def test_usual_error_rate_raises_no_alarm(office: AdminHarness) -> None:
     """A site that always returns many 404s, for example to scanners, must not page anyone."""
     history = office.admin.alarms._history
     for _ in range(5):
-        history.turn(office.instance.reading())
+        history.take_sample(office.instance.read_counters())
         requests(office, _200=50, _404=50)
 
     assert office.get("/v1/status").plain["alarms"] == []

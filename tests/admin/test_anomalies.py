@@ -5,34 +5,34 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
-from admin import dashboard_fixture as scene
-from lb.admin.anomalies import Lately, unlike
-from lb.admin.recent_stats import Recent
+from admin import dashboard_fixture
+from lb.admin.anomalies import BackendSample, find_anomalies
+from lb.admin.recent_stats import RecentStats
 from lb.cli.top_view import Screen
 
-USUAL = Lately(asked=300, failed=0, half=0.008, weight=1)
+USUAL = BackendSample(requests=300, failed=0, p50=0.008, weight=1)
 
 
-def columns(*backends: Lately) -> list[list[str]]:
+def columns(*backends: BackendSample) -> list[list[str]]:
     """Return the highlighted columns of each backend."""
-    found = unlike({str(place): each for place, each in enumerate(backends)})
+    found = find_anomalies({str(place): each for place, each in enumerate(backends)})
     return [list(found.get(str(place), ())) for place in range(len(backends))]
 
 
 @pytest.mark.parametrize(
     ("odd", "column"),
     [
-        (USUAL._replace(asked=0, half=None), "requests_per_s"),
-        (USUAL._replace(asked=900), "requests_per_s"),
+        (USUAL._replace(requests=0, p50=None), "requests_per_s"),
+        (USUAL._replace(requests=900), "requests_per_s"),
         (USUAL._replace(weight=3), "requests_per_s"),
         (USUAL._replace(failed=9), "failures_per_s"),
-        (USUAL._replace(half=0.03), "p50_ms"),
+        (USUAL._replace(p50=0.03), "p50_ms"),
     ],
 )
 @pytest.mark.parametrize("others", [2, 299])
-def test_outlier_is_highlighted(odd: Lately, column: str, others: int) -> None:
+def test_outlier_is_highlighted(odd: BackendSample, column: str, others: int) -> None:
     assert columns(*[USUAL] * others, odd) == [[]] * others + [[column]]
 
 
@@ -40,32 +40,32 @@ def test_outlier_is_highlighted(odd: Lately, column: str, others: int) -> None:
     "backends",
     [
         [],
-        [USUAL._replace(failed=300, half=9.0)],
-        [USUAL._replace(failed=30, half=2.0)] * 3,
-        [USUAL._replace(asked=3, failed=3, half=2.0), *[USUAL._replace(asked=5)] * 2],
-        [USUAL._replace(asked=600, weight=2), USUAL, USUAL],
-        [USUAL._replace(asked=0, weight=0), USUAL, USUAL],
-        [USUAL._replace(asked=170), USUAL, USUAL._replace(asked=420, failed=4, half=0.017)],
-        [USUAL._replace(half=0.002), USUAL._replace(half=0.002), USUAL],
+        [USUAL._replace(failed=300, p50=9.0)],
+        [USUAL._replace(failed=30, p50=2.0)] * 3,
+        [USUAL._replace(requests=3, failed=3, p50=2.0), *[USUAL._replace(requests=5)] * 2],
+        [USUAL._replace(requests=600, weight=2), USUAL, USUAL],
+        [USUAL._replace(requests=0, weight=0), USUAL, USUAL],
+        [USUAL._replace(requests=170), USUAL, USUAL._replace(requests=420, failed=4, p50=0.017)],
+        [USUAL._replace(p50=0.002), USUAL._replace(p50=0.002), USUAL],
     ],
     ids=["none", "alone", "alike", "few", "by-weight", "no-share", "chance", "quick"],
 )
-def test_no_backend_is_highlighted_without_a_reason(backends: list[Lately]) -> None:
+def test_no_backend_is_highlighted_without_a_reason(backends: list[BackendSample]) -> None:
     assert columns(*backends) == [[]] * len(backends)
 
 
 def test_worse_of_two_backends_is_highlighted() -> None:
-    worse = Lately(asked=40, failed=8, half=0.4, weight=1)
+    worse = BackendSample(requests=40, failed=8, p50=0.4, weight=1)
 
     assert columns(USUAL, worse) == [[], ["requests_per_s", "failures_per_s", "p50_ms"]]
 
 
-def test_outliers_are_found_in_worker_counters(office: Office) -> None:
+def test_outliers_are_found_in_worker_counters(office: AdminHarness) -> None:
     """A recently added backend is not expected to have its full share of requests."""
     store, meters, recent = (
         office.instance.memory_store,
         office.instance.meters,
-        Recent(office.instance),
+        RecentStats(office.instance),
     )
     upstream = store.registry.upstreams["app"]
     backends = {
@@ -76,24 +76,24 @@ def test_outliers_are_found_in_worker_counters(office: Office) -> None:
     young = replace(upstream.backends[odd], address="127.0.0.1:9009")
     app = replace(upstream, backends=backends | {young.key: young})
     store.registry = replace(store.registry, upstreams={"app": app})
-    recent.turn(office.instance.reading())
+    recent.take_sample(office.instance.read_counters())
     for key, count in ((old, 200), (odd, 30)):
         labels = {"upstream": "app", "backend": key, "code": "2xx"}
         meters.view[meters.counter("lb_backend_requests_total", **labels)] += count
 
-    recent.turn(office.instance.reading())
+    recent.take_sample(office.instance.read_counters())
 
-    assert recent.unlike == {
+    assert recent.anomalies == {
         "app": {odd: {"requests_per_s": "receives 15% of the requests expected for its weight"}}
     }
 
 
 def test_lb_top_shows_outliers() -> None:
-    overview = scene.overview()
+    overview = dashboard_fixture.overview()
     [row] = [each for each in overview["upstreams"][1]["backends"] if each["unlike"]]
 
-    lines = {line.row: line for line in Screen(overview=overview).lines(200)}
+    lines = {line.row: line for line in Screen(overview=overview).body_lines(200)}
 
     line = lines["api", row["key"]]
     assert line.text.endswith(row["unlike"]["p50_ms"])
-    assert line.tone == "odd"
+    assert line.style == "odd"

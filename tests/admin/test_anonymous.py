@@ -8,15 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 from click.testing import CliRunner
 
-from admin.conftest import bearer, guarded
+from admin.conftest import admin_with_tokens, bearer
 from lb.cli.root import lb
 from lb.config.anonymous import privileged_settings
-from lb.config.plugin_settings import section_for
-from lb.config.plugins import catalogue
-from lb.plugin.loader import class_of
+from lb.config.plugin_settings import build_settings_section
+from lb.config.plugins import discover_plugins
+from lb.plugin.loader import load_plugin_class
 
 MARKER = "marker-0123456789"
 WITH_SECRET = f'plugins.use = {{ use = "sticky", secret = "{MARKER}" }}'
@@ -53,7 +53,7 @@ PRIVILEGED = [
 ]
 
 
-def test_privileged_rollouts_need_a_token(office: Office) -> None:
+def test_privileged_rollouts_need_a_token(office: AdminHarness) -> None:
     for text in PRIVILEGED:
         answer = office.ask("POST", "/v1/rollouts", {"config": text})
         assert answer.status == 403, text
@@ -72,13 +72,13 @@ def test_privileged_rollouts_need_a_token(office: Office) -> None:
         'listener.a.trusted_proxies = "unix"',
     ],
 )
-def test_self_contained_rollouts_need_no_token(office: Office, text: str) -> None:
+def test_self_contained_rollouts_need_no_token(office: AdminHarness, text: str) -> None:
     assert office.ask("POST", "/v1/rollouts", {"config": text}).status == 201
 
 
-def test_the_unix_socket_and_a_token_are_trusted(trusted: Office, tmp_path: Path) -> None:
+def test_the_unix_socket_and_a_token_are_trusted(trusted: AdminHarness, tmp_path: Path) -> None:
     body = {"config": 'route.a.files = "${SITE}"'}
-    with guarded(tmp_path) as office:
+    with admin_with_tokens(tmp_path) as office:
         for each, headers in ((trusted, {}), (office, bearer("admin"))):
             assert each.ask("POST", "/v1/rollouts", body, **headers).status == 201
             assert b"${SITE}" in each.get("/v1/cluster/backup", **headers).body
@@ -86,9 +86,11 @@ def test_the_unix_socket_and_a_token_are_trusted(trusted: Office, tmp_path: Path
 
 def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     """Plugins declare file names as plain strings, so this test uses their descriptions."""
-    known, checked = catalogue([], []), []
+    known, checked = discover_plugins([], []), []
     for name in known.names("plugin"):
-        section = section_for(class_of(known.code("plugin", name) or {}, name))
+        section = build_settings_section(
+            load_plugin_class(known.get_code("plugin", name) or {}, name)
+        )
         for key, field in section.model_fields.items():
             if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
                 checked.append(key)
@@ -96,17 +98,19 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     assert "jwks_file" in checked
 
 
-def test_registry_backup_is_denied(office: Office) -> None:
+def test_registry_backup_is_denied(office: AdminHarness) -> None:
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     refused = office.get("/v1/cluster/backup", Authorization="Bearer made-up")
     assert refused.status == 403
     assert "tokens = " in refused.plain["hint"]
     assert office.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
-    assert not office.instance.group.called
+    assert not office.instance.cluster.called
 
 
 @pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
-def test_restore_cannot_inject_a_rollout(office: Office, trusted: Office, text: str) -> None:
+def test_restore_cannot_inject_a_rollout(
+    office: AdminHarness, trusted: AdminHarness, text: str
+) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
     backup["rollouts"][0]["config"] = text
@@ -117,12 +121,12 @@ def test_restore_cannot_inject_a_rollout(office: Office, trusted: Office, text: 
 
 
 def test_a_halted_member_is_backed_up_without_secrets(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    standing = office.instance.group.standing
+    standing = office.instance.cluster.status
     monkeypatch.setattr(
-        office.instance.group, "standing", lambda: replace(standing(), state="stopped-apply")
+        office.instance.cluster, "status", lambda: replace(standing(), state="stopped-apply")
     )
     result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
     assert "rollouts were left out" in result.stderr

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
 from cli.harness import run
 from lb.balance.outlier import Ejection
@@ -16,32 +16,32 @@ KEY = "127.0.0.1:9002"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
 
 
-def fails_its_checks(office: Office) -> None:
-    office.judge("app", KEY, Health.UNHEALTHY, "status 503")
+def fails_its_checks(office: AdminHarness) -> None:
+    office.set_health("app", KEY, Health.UNHEALTHY, "status 503")
 
 
-def is_ejected(office: Office) -> None:
+def is_ejected(office: AdminHarness) -> None:
     office.instance.ejections = {"app": {KEY: Ejection(0.0, 1e12, 1, "timeout", 0)}}
 
 
-def is_forced_down(office: Office) -> None:
+def is_forced_down(office: AdminHarness) -> None:
     office.ask("POST", f"{PATH}/force", {"to": "down"})
 
 
-def is_drained(office: Office) -> None:
+def is_drained(office: AdminHarness) -> None:
     office.ask("PATCH", f"{PATH}?note=new+kernel", {"state": "draining"})
 
 
-def has_no_weight(office: Office) -> None:
+def has_no_weight(office: AdminHarness) -> None:
     office.ask("PATCH", PATH, {"weight": 0})
 
 
-def fails_requests(office: Office) -> None:
+def fails_requests(office: AdminHarness) -> None:
     meters, labels = office.instance.meters, {"upstream": "app", "backend": KEY, "code": "5xx"}
     meters.view[meters.counter("lb_backend_requests_total", **labels)] += 7
 
 
-def is_forced_up(office: Office) -> None:
+def is_forced_up(office: AdminHarness) -> None:
     fails_its_checks(office)
     office.ask("POST", f"{PATH}/force", {"to": "up"})
 
@@ -59,13 +59,13 @@ def is_forced_up(office: Office) -> None:
     ],
 )
 def test_every_view_reports_the_same_state_and_reason(
-    office: Office, happens: Callable[[Office], None], usable: bool, why: str
+    office: AdminHarness, happens: Callable[[AdminHarness], None], usable: bool, why: str
 ) -> None:
     happens(office)
 
     overview = office.get("/v1/overview").plain
     [row] = [each for each in overview["upstreams"][0]["backends"] if each["key"] == KEY]
-    [line] = [each for each in Screen(overview).lines(200) if each.row == ("app", KEY)]
+    [line] = [each for each in Screen(overview).body_lines(200) if each.row == ("app", KEY)]
     shown = office.get(PATH).plain
     metrics = office.get("/metrics").body.decode()
     texts = [
@@ -80,11 +80,11 @@ def test_every_view_reports_the_same_state_and_reason(
 
 
 def test_unhealthy_backend_also_shows_its_lookup_failure(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If lookups fail, the refused connection may be due to an outdated address."""
-    monkeypatch.setattr(office.instance, "name_trouble", lambda _: "10.0.0.2 does not answer")
-    office.judge("app", KEY, Health.UNHEALTHY, "connection refused")
+    monkeypatch.setattr(office.instance, "dns_problem", lambda _: "10.0.0.2 does not answer")
+    office.set_health("app", KEY, Health.UNHEALTHY, "connection refused")
 
     text = run("status", office=office).stdout
 

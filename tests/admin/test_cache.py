@@ -7,22 +7,22 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import PURGES
 
 
-def purge(office: Office, *words: str) -> Result:
+def purge(office: AdminHarness, *words: str) -> Result:
     return CliRunner().invoke(
         lb, ["cache", "purge", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
     )
 
 
-def told(office: Office) -> list[list[str]]:
+def told(office: AdminHarness) -> list[list[str]]:
     """Return the purges that workers receive."""
-    parts = office.instance.edition.parts
+    parts = office.instance.snapshot.parts
     return [row[2:] for row in json.loads(parts.get(PURGES, b"[]"))]
 
 
@@ -38,7 +38,9 @@ def told(office: Office) -> list[list[str]]:
         (["--path", "/%61", "--tag", "x"], [["x", "", "/a", ""]]),
     ],
 )
-def test_workers_receive_the_purge(office: Office, words: list[str], rows: list[list[str]]) -> None:
+def test_workers_receive_the_purge(
+    office: AdminHarness, words: list[str], rows: list[list[str]]
+) -> None:
     result = purge(office, *words, "--wait", "all")
 
     assert result.exit_code == 0, result.stderr
@@ -57,7 +59,9 @@ def test_workers_receive_the_purge(office: Office, words: list[str], rows: list[
         (["--tag", "é"], "ASCII characters"),
     ],
 )
-def test_purge_that_cannot_match_is_rejected(office: Office, words: list[str], says: str) -> None:
+def test_purge_that_cannot_match_is_rejected(
+    office: AdminHarness, words: list[str], says: str
+) -> None:
     result = purge(office, *words)
 
     assert result.exit_code != 0
@@ -77,27 +81,27 @@ def test_purge_that_cannot_match_is_rejected(office: Office, words: list[str], s
     ],
 )
 def test_purge_method_on_a_page_url_is_supported(
-    office: Office, host: str, target: str, row: list[str]
+    office: AdminHarness, host: str, target: str, row: list[str]
 ) -> None:
     """WordPress, MediaWiki, Wagtail, Plone and others purge this way, as with Varnish."""
     assert ask(office, host, target) == 200
     assert told(office) == [row]
 
 
-def test_purge_from_a_browser_is_rejected(office: Office) -> None:
+def test_purge_from_a_browser_is_rejected(office: AdminHarness) -> None:
     assert ask(office, "shop.example", "/", Origin="http://shop.example") == 403
     assert told(office) == []
 
 
-def ask(office: Office, host: str, target: str, **fields: str) -> int:
+def ask(office: AdminHarness, host: str, target: str, **fields: str) -> int:
     connection = HTTPConnection(office.address.removeprefix("http://"), timeout=20)
     with closing(connection):
         connection.request("PURGE", target, headers={"Host": host, **fields})
         return connection.getresponse().status
 
 
-def test_unconfirmed_purges_are_reported_to_scripts(office: Office) -> None:
-    office.instance.group.joined("b")
+def test_unconfirmed_purges_are_reported_to_scripts(office: AdminHarness) -> None:
+    office.instance.cluster.add_fake_member("b")
 
     result = purge(office, "--tag", "a", "--wait", "all")
 
@@ -105,7 +109,7 @@ def test_unconfirmed_purges_are_reported_to_scripts(office: Office) -> None:
     assert "are unreachable: b" in result.stderr
 
 
-def test_local_purge_needs_no_registry_write(office: Office) -> None:
+def test_local_purge_needs_no_registry_write(office: AdminHarness) -> None:
     revision = office.instance.store.registry.revision
 
     result = purge(office, "--tag", "a", "--path", "/x", "--local")

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
 from lb.admin.middleware import wall_time
@@ -16,22 +16,22 @@ from lb.ipc.config_snapshot import BLOCKS
 HOUR = 3600
 
 
-def run(office: Office, *words: str) -> Result:
+def run(office: AdminHarness, *words: str) -> Result:
     return CliRunner().invoke(
         lb, ["client", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
     )
 
 
-def blocked(office: Office) -> dict[str, Any]:
+def blocked(office: AdminHarness) -> dict[str, Any]:
     """Return the blocked clients and durations that workers receive."""
-    parts = office.instance.edition.parts
+    parts = office.instance.snapshot.parts
     return {
         client: pytest.approx(until - wall_time(), abs=60)
         for client, until in json.loads(parts.get(BLOCKS, b"{}")).items()
     }
 
 
-def test_client_is_blocked_and_unblocked(office: Office) -> None:
+def test_client_is_blocked_and_unblocked(office: AdminHarness) -> None:
     assert run(office, "block", "203.0.113.7", "--for", "30m", "--note", "scraper").exit_code == 0
     assert blocked(office) == {"203.0.113.7": 1800}
     [line] = [each for each in run(office, "list").stdout.splitlines() if "203.0.113.7" in each]
@@ -59,7 +59,7 @@ def test_client_is_blocked_and_unblocked(office: Office) -> None:
         ("2001:db8::/32", "2001:db8::/32"),
     ],
 )
-def test_blocked_address_is_normalized(office: Office, said: str, meant: str) -> None:
+def test_blocked_address_is_normalized(office: AdminHarness, said: str, meant: str) -> None:
     assert run(office, "block", said).exit_code == 0
     assert blocked(office) == {meant: HOUR}
 
@@ -73,7 +73,7 @@ def test_blocked_address_is_normalized(office: Office, said: str, meant: str) ->
         (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )
-def test_invalid_block_is_rejected(office: Office, words: list[str], says: str) -> None:
+def test_invalid_block_is_rejected(office: AdminHarness, words: list[str], says: str) -> None:
     result = run(office, *words)
 
     assert result.exit_code != 0
@@ -81,7 +81,7 @@ def test_invalid_block_is_rejected(office: Office, words: list[str], says: str) 
     assert blocked(office) == {}
 
 
-def test_busiest_clients_across_instances_come_first(office: Office) -> None:
+def test_busiest_clients_across_instances_come_first(office: AdminHarness) -> None:
     def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
         return {
             "client": client,
@@ -92,9 +92,9 @@ def test_busiest_clients_across_instances_come_first(office: Office) -> None:
 
     own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
     office.instance.clients = [*own, asks("unix:", 0.5)]
-    group = office.instance.group
-    group.joined("b")
-    group.joined("c")
+    group = office.instance.cluster
+    group.add_fake_member("b")
+    group.add_fake_member("c")
     group.said["clients"] = {"b": {"clients": [asks("192.0.2.2", 3.0)]}}
     run(office, "block", "192.0.2.1")
     run(office, "block", "198.51.100.0/24")
@@ -111,7 +111,7 @@ def test_busiest_clients_across_instances_come_first(office: Office) -> None:
     assert "not upgraded yet: c" in result.stderr
 
 
-def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
+def test_a_client_of_a_blocked_network_shows_as_blocked(office: AdminHarness) -> None:
     """An IPv6 /32 network must not be confused with a single IPv4 address."""
     clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
     office.instance.clients = [
@@ -125,7 +125,7 @@ def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
     assert {client: bool(rows[client]["blocked"]) for client in clients} == clients
 
 
-def test_explain_reports_a_blocked_client(office: Office) -> None:
+def test_explain_reports_a_blocked_client(office: AdminHarness) -> None:
     run(office, "block", "198.51.100.0/24")
     question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
 

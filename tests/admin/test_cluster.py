@@ -9,22 +9,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, Office, office_in
+from admin_harness import APP, FIRST, AdminHarness, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from cli.harness import run
 from lb.admin import cluster as admin_group
 from lb.admin.middleware import BODY_BYTES_MAX
-from lb.cluster.operations import _lost_voters
+from lb.cluster.operations import _describe_lost_voters
 from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
-from lb.cluster.status import GroupStanding, MemberStanding
+from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.registry import Restore
 
 # --- Status -----------------------------------------------------------------------------------
 
 
-def test_cluster_status_has_the_expected_fields(office: Office) -> None:
-    office.instance.group.joined("b")
+def test_cluster_status_has_the_expected_fields(office: AdminHarness) -> None:
+    office.instance.cluster.add_fake_member("b")
 
     plain = office.get("/v1/cluster").plain
 
@@ -48,10 +48,10 @@ def test_cluster_status_has_the_expected_fields(office: Office) -> None:
     }
 
 
-def test_one_member_reports_the_problems_of_the_others(office: Office) -> None:
-    group = office.instance.group
+def test_one_member_reports_the_problems_of_the_others(office: AdminHarness) -> None:
+    group = office.instance.cluster
     for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
-        group.joined(name)
+        group.add_fake_member(name)
         group.members[-1] = replace(group.members[-1], alarms=alarms)
     group.members[0] = replace(group.members[0], alarms={"log-lost": "its own"})
     group.more = {"outsiders": {"d": "it was removed"}}
@@ -66,8 +66,8 @@ def test_one_member_reports_the_problems_of_the_others(office: Office) -> None:
         assert f"  {line}\n" in of_group
 
 
-def test_forming_cluster_lists_the_members_it_waits_for(office: Office) -> None:
-    group = office.instance.group
+def test_forming_cluster_lists_the_members_it_waits_for(office: AdminHarness) -> None:
+    group = office.instance.cluster
     group.members.clear()
     group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
 
@@ -80,8 +80,8 @@ def test_forming_cluster_lists_the_members_it_waits_for(office: Office) -> None:
     assert status["waiting_for"] == ["b", "c"]
 
 
-def test_status_reports_the_cluster_and_the_config_source(office: Office) -> None:
-    office.instance.group.leader, office.instance.group.quorum = "", False
+def test_status_reports_the_cluster_and_the_config_source(office: AdminHarness) -> None:
+    office.instance.cluster.leader, office.instance.cluster.quorum = "", False
 
     plain = office.get("/v1/status").plain
 
@@ -92,15 +92,15 @@ def test_status_reports_the_cluster_and_the_config_source(office: Office) -> Non
 
 
 @pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
-def test_every_response_has_revision_and_term(office: Office, path: str) -> None:
+def test_every_response_has_revision_and_term(office: AdminHarness, path: str) -> None:
     answer = office.get(path)
 
     assert (answer.headers["X-Revision"], answer.headers["X-Raft-Term"]) == ("2", "3")
 
 
-def test_metrics_cover_the_cluster(office: Office) -> None:
-    office.instance.group.joined("b")
-    office.instance.group.more = {
+def test_metrics_cover_the_cluster(office: AdminHarness) -> None:
+    office.instance.cluster.add_fake_member("b")
+    office.instance.cluster.more = {
         "leader_changes": 4,
         "sync_times": (0.0, 0.0, 0.002),
         "age_s": 1.5,
@@ -136,12 +136,12 @@ def test_metrics_cover_the_cluster(office: Office) -> None:
     ],
 )
 def test_member_reports_whether_it_is_safe_to_stop(
-    office: Office, live: list[str], dead: list[str], quorum: bool, ok: bool
+    office: AdminHarness, live: list[str], dead: list[str], quorum: bool, ok: bool
 ) -> None:
-    group = office.instance.group
+    group = office.instance.cluster
     for name in live + dead:
-        group.joined(name, live=name in live)
-    group.joined("watcher", voter=False)
+        group.add_fake_member(name, live=name in live)
+    group.add_fake_member("watcher", voter=False)
     group.quorum = quorum
 
     plain = office.get("/v1/cluster/ok-to-stop").plain
@@ -157,29 +157,29 @@ def test_member_reports_whether_it_is_safe_to_stop(
 )
 def test_unresponsive_voter_counts_as_lost(contacts: list[int], spare: int) -> None:
     members = tuple(
-        MemberStanding(f"m{id_}", "", "voter", id_, last_contact_ms=contact)
+        MemberStatus(f"m{id_}", "", "voter", id_, last_contact_ms=contact)
         for id_, contact in enumerate(contacts)
     )
-    standing = GroupStanding("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+    standing = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
 
-    assert standing.spare == spare
-    assert bool(_lost_voters(standing, {})) == (max(contacts) == 9_000)
+    assert standing.failure_tolerance == spare
+    assert bool(_describe_lost_voters(standing, {})) == (max(contacts) == 9_000)
 
 
 def test_reachable_but_stuck_voter_counts_as_lost() -> None:
-    members = tuple(MemberStanding(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
-    standing = GroupStanding("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
-    assert standing.spare == 1
+    members = tuple(MemberStatus(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
+    standing = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+    assert standing.failure_tolerance == 1
     stuck = replace(standing, stuck={"m1": "takes no part"})
-    assert stuck.spare == 0
-    assert _lost_voters(stuck, {}) == "m1 takes no part"
+    assert stuck.failure_tolerance == 0
+    assert _describe_lost_voters(stuck, {}) == "m1 takes no part"
 
 
-def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: Office) -> None:
-    group = office.instance.group
+def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: AdminHarness) -> None:
+    group = office.instance.cluster
     group.members.clear()
-    group.joined("b")
-    group.joined("a", voter=False)
+    group.add_fake_member("b")
+    group.add_fake_member("a", voter=False)
 
     assert office.get("/v1/cluster/ok-to-stop").plain["ok"] is True
 
@@ -187,51 +187,51 @@ def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: Office) -> None:
 # --- Operations -------------------------------------------------------------------------------
 
 
-def test_members_are_added_and_removed(office: Office) -> None:
+def test_members_are_added_and_removed(office: AdminHarness) -> None:
     member = "/v1/cluster/members/d"
 
     added = office.ask("PUT", member, {"address": "10.0.0.4:9901"})
     removed = office.ask("DELETE", f"{member}?force=true")
 
     assert (added.status, removed.status) == (200, 200)
-    assert office.instance.group.called == [
+    assert office.instance.cluster.called == [
         ("add", "d", "10.0.0.4:9901", "a"),
         ("remove", "d", True),
     ]
 
 
-def test_leadership_is_transferred(office: Office) -> None:
+def test_leadership_is_transferred(office: AdminHarness) -> None:
     assert office.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
     assert office.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
-    assert office.instance.group.called == [("transfer", "c"), ("transfer", None)]
+    assert office.instance.cluster.called == [("transfer", "c"), ("transfer", None)]
 
 
-def test_bootstrap_and_recovery_are_forwarded(office: Office) -> None:
+def test_bootstrap_and_recovery_are_forwarded(office: AdminHarness) -> None:
     assert office.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
     assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
-    assert office.instance.group.called == [("found",), ("recover", ("b", "c"))]
+    assert office.instance.cluster.called == [("found",), ("recover", ("b", "c"))]
 
 
-def test_recovery_without_lost_members_is_rejected(office: Office) -> None:
+def test_recovery_without_lost_members_is_rejected(office: AdminHarness) -> None:
     """Regression: each call created a new cluster and left the old log behind."""
     assert office.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
-    assert office.instance.group.called == []
+    assert office.instance.cluster.called == []
 
 
 def test_recovery_is_allowed_over_the_unix_socket(tmp_path: Path) -> None:
-    with office_in(tmp_path, unix=True) as office:
+    with admin_harness_in(tmp_path, unix=True) as office:
         assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
 
 
 def test_recovery_is_allowed_only_from_the_local_machine(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin_group, "is_local", lambda _: False)
 
     answer = office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
 
     assert (answer.status, answer.code) == (403, "forbidden")
-    assert office.instance.group.called == []
+    assert office.instance.cluster.called == []
 
 
 @pytest.mark.parametrize(
@@ -277,13 +277,13 @@ def test_local_callers_are_recognized(remote: str, local: bool) -> None:
     ],
 )
 def test_invalid_request_is_not_forwarded(
-    office: Office, method: str, path: str, body: object, says: str
+    office: AdminHarness, method: str, path: str, body: object, says: str
 ) -> None:
     answer = office.ask(method, path, body)
 
     assert (answer.status, answer.code) == (400, "bad-request")
     assert says in answer.plain["detail"]
-    assert office.instance.group.called == []
+    assert office.instance.cluster.called == []
     assert office.instance.store.registry.revision == 2
 
 
@@ -298,9 +298,9 @@ def test_invalid_request_is_not_forwarded(
     ],
 )
 def test_cluster_rejection_keeps_its_error_code(
-    office: Office, error: RefusedError, status: int, code: str
+    office: AdminHarness, error: RefusedError, status: int, code: str
 ) -> None:
-    office.instance.group.error = error
+    office.instance.cluster.error = error
 
     for method, path in (
         ("DELETE", "/v1/cluster/members/d"),
@@ -312,9 +312,11 @@ def test_cluster_rejection_keeps_its_error_code(
         assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
 
 
-def test_unresponsive_cluster_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_group, "ACT_SECONDS_MAX", 0.05)
-    office.instance.group.hangs = True
+def test_unresponsive_cluster_times_out(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin_group, "ACTION_TIMEOUT_S", 0.05)
+    office.instance.cluster.hangs = True
 
     assert office.ask("POST", "/v1/cluster/transfer-leader").code == "unknown-outcome"
 
@@ -322,7 +324,7 @@ def test_unresponsive_cluster_times_out(office: Office, monkeypatch: pytest.Monk
 # --- Backup and restore -----------------------------------------------------------------------
 
 
-def test_backup_is_restored_in_one_revision(trusted: Office) -> None:
+def test_backup_is_restored_in_one_revision(trusted: AdminHarness) -> None:
     kept = trusted.get("/v1/cluster/backup")
     assert 'filename="registry-2.json"' in kept.headers["Content-Disposition"]
     trusted.ask("PATCH", FIRST, {"weight": 7})
@@ -343,7 +345,7 @@ def test_backup_is_restored_in_one_revision(trusted: Office) -> None:
 
 
 def test_a_backup_may_be_larger_than_other_bodies(
-    trusted: Office, monkeypatch: pytest.MonkeyPatch
+    trusted: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = trusted.get("/v1/cluster/backup").body
     padded = kept[:-1] + b" " * BODY_BYTES_MAX + b"}"
@@ -359,7 +361,7 @@ def test_a_backup_may_be_larger_than_other_bodies(
 
 
 @pytest.mark.parametrize("data", [b"not json", b"[1]", b"[" * 100_000, b'{"id":'])
-def test_a_restore_that_is_not_json_changes_nothing(office: Office, data: bytes) -> None:
+def test_a_restore_that_is_not_json_changes_nothing(office: AdminHarness, data: bytes) -> None:
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
     assert office.ask("POST", "/v1/cluster/restore", data=data, **typed).code == "bad-request"
@@ -381,7 +383,7 @@ def test_a_restore_that_is_not_json_changes_nothing(office: Office, data: bytes)
     ],
 )
 def test_bad_input_changes_nothing(
-    office: Office, path: str, data: bytes, status: int, code: str
+    office: AdminHarness, path: str, data: bytes, status: int, code: str
 ) -> None:
     answer = office.ask("PUT", path, data=data, Content_Type="application/json")
 
@@ -389,8 +391,10 @@ def test_bad_input_changes_nothing(
     assert office.instance.store.registry.revision == 2
 
 
-def test_a_body_that_never_ends_is_cut_off(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_group, "RESTORE_BODY_SECONDS_MAX", 0.05)
+def test_a_body_that_never_ends_is_cut_off(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin_group, "RESTORE_BODY_TIMEOUT_S", 0.05)
     head = (
         b"POST /v1/cluster/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"
         b"Content-Type: application/json\r\n\r\n{"

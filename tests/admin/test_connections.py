@@ -13,7 +13,7 @@ import pytest
 from admin_harness import PATIENCE
 from aiohttp import web
 
-from admin.conftest import TOKENS, guarded
+from admin.conftest import TOKENS, admin_with_tokens
 from lb.admin import connections
 from lb.admin.connections import AdminListener
 
@@ -30,16 +30,16 @@ async def test_connection_during_shutdown_is_served_or_closed(
     caplog.set_level(logging.INFO)
     loop = asyncio.get_running_loop()
     server = web.Server(cast("Any", handle))
-    door = AdminListener(server)
+    listener = AdminListener(server)
     listening = socket.create_server(("127.0.0.1", 0))
-    await door.open(listening)
+    await listener.open(listening)
     with socket.create_connection(listening.getsockname()) as client:
         client.setblocking(False)
         client.send(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
-        door._accept()
+        listener._accept()
         for _ in range(turns):
             await asyncio.sleep(0)
-        door.close()
+        listener.close()
         server.pre_shutdown()
         await server.shutdown(1.0)
         try:
@@ -55,7 +55,7 @@ def test_idle_connections_are_evicted_and_authenticated_ones_stay(
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)
     with contextlib.ExitStack() as stack:
-        office = stack.enter_context(guarded(tmp_path))
+        office = stack.enter_context(admin_with_tokens(tmp_path))
 
         def dial(source: str) -> socket.socket:
             place = "127.0.0.1", office.port

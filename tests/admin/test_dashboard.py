@@ -53,16 +53,16 @@ def view(browser: Browser, daemon: Daemon) -> Iterator[View]:
 def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list[Backend]) -> None:
     second = backends[1]
     view.open()
-    view.shows("#tiles", "2 of 2")
-    view.shows("#state", "ready")
+    view.expect_text("#tiles", "2 of 2")
+    view.expect_text("#state", "ready")
 
     second.healthy = False
-    view.shows("#tiles", "1 of 2")
+    view.expect_text("#tiles", "1 of 2")
     view.tab.get_by_role("link", name="Upstreams").click()
-    view.shows(view.row(second.address), "unhealthy")
-    view.shows(view.row(second.address), "status 503")
+    view.expect_text(view.row(second.address), "unhealthy")
+    view.expect_text(view.row(second.address), "status 503")
     second.healthy = True
-    view.shows(".badge", "2 of 2 usable")
+    view.expect_text(".badge", "2 of 2 usable")
     for _ in range(8):
         assert daemon.ask().status == 200
     for backend in backends[:2]:
@@ -73,7 +73,7 @@ def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list
     daemon.admin("/v1/config/reload", "POST")
     daemon.write(good)
     view.tab.get_by_role("link", name="Instance").click()
-    view.shows("#config-error", "lb.toml:")
+    view.expect_text("#config-error", "lb.toml:")
     daemon.admin("/v1/config/reload", "POST")
     expect(view.tab.locator("#config-error")).to_be_hidden(timeout=PATIENCE_MS)
 
@@ -82,29 +82,29 @@ def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Back
     first, second, third = (backend.address for backend in backends)
     view.open("upstreams/app")
 
-    view.press(f"Drain {second}")
-    view.shows(view.row(second), "draining")
-    view.shows("#notes", f"{second} is draining")
-    view.press("Undo")
-    view.shows(view.row(second), "active")
+    view.click(f"Drain {second}")
+    view.expect_text(view.row(second), "draining")
+    view.expect_text("#notes", f"{second} is draining")
+    view.click("Undo")
+    view.expect_text(view.row(second), "active")
 
-    view.press(f"Edit {first}")
+    view.click(f"Edit {first}")
     view.tab.get_by_label("Weight").fill("7")
     view.tab.get_by_role("dialog").get_by_label("Duration").select_option("30m")
     view.tab.get_by_label("Note").fill("it is new")
-    view.press("Save")
+    view.click("Save")
     expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=PATIENCE_MS)
-    view.shows(view.row(first), "until ")
-    view.press(f"Edit {first}")
-    view.shows("dialog", "it is new")
-    view.press("Cancel")
+    view.expect_text(view.row(first), "until ")
+    view.click(f"Edit {first}")
+    view.expect_text("dialog", "it is new")
+    view.click("Cancel")
 
-    view.press("Add backend")
+    view.click("Add backend")
     view.tab.get_by_label("Address").fill(third)
-    view.press("Add")
-    view.shows(view.row(third), "active")
-    view.press(f"Edit {third}")
-    view.press("Remove this backend")
+    view.click("Add")
+    view.expect_text(view.row(third), "active")
+    view.click(f"Edit {third}")
+    view.click("Remove this backend")
     remove = view.tab.get_by_role("button", name="Remove", exact=True)
     expect(remove).to_be_disabled()
     view.tab.get_by_label(f"Type {third} to confirm").fill(third)
@@ -118,22 +118,22 @@ def test_rejected_action_is_shown_and_can_be_forced(
     first, second = (backend.address for backend in backends[:2])
     with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/", 390, "dark") as view:
         view.open("upstreams")
-        view.press(f"Drain {second}")
-        view.shows(view.row(second), "draining")
-        view.press(f"Drain {first}")
-        view.shows("#notes", "App would be left without an active backend")
-        view.shows(view.row(first), "active")
+        view.click(f"Drain {second}")
+        view.expect_text(view.row(second), "draining")
+        view.click(f"Drain {first}")
+        view.expect_text("#notes", "App would be left without an active backend")
+        view.expect_text(view.row(first), "active")
         assert not view.is_wider_than_the_screen()
 
-        view.press(f"Edit {first}")
+        view.click(f"Edit {first}")
         view.tab.get_by_label("State").select_option("disabled")
-        view.press("Save")
-        view.shows("dialog .trouble", "would be left without an active backend")
-        view.press("Apply anyway")
-        view.shows(view.row(first), "disabled")
+        view.click("Save")
+        view.expect_text("dialog .trouble", "would be left without an active backend")
+        view.click("Apply anyway")
+        view.expect_text(view.row(first), "disabled")
         for address in (first, second):
-            view.press(f"Enable {address}")
-            view.shows(view.row(address), "active")
+            view.click(f"Enable {address}")
+            view.expect_text(view.row(address), "active")
 
         assert all("409" in error for error in view.errors)
 
@@ -146,13 +146,13 @@ def test_dashboard_reports_an_unreachable_instance(
         daemon.start()
         with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/") as view:
             view.open()
-            view.shows("#state", "ready")
+            view.expect_text("#state", "ready")
             assert view.tab.locator("#trouble").is_hidden()
 
             daemon.end()
 
-            view.shows("#trouble", "is not responding")
-            view.shows("#state", "not responding")
+            view.expect_text("#trouble", "is not responding")
+            view.expect_text("#state", "not responding")
             assert view.abroad == []
     finally:
         daemon.end()

@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, expect
 
-from admin import dashboard_fixture as scene
+from admin import dashboard_fixture
 from admin.dashboard_fixture import Plain, group, member
 from admin.dashboard_harness import (
     CHROMIUM,
     PATIENCE_MS,
-    Stage,
+    SampleAdmin,
     View,
     chromium,
-    created,
+    first_event_frame,
     stage,
     view_of,
 )
@@ -40,20 +40,20 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def fake() -> Iterator[Stage]:
+def fake() -> Iterator[SampleAdmin]:
     with stage() as made:
         yield made
 
 
 @pytest.fixture
-def view(browser: Browser, fake: Stage) -> Iterator[View]:
+def view(browser: Browser, fake: SampleAdmin) -> Iterator[View]:
     with view_of(browser, f"http://{fake.address}/") as opened:
         yield opened
         assert opened.abroad == []
 
 
 def with_group(**more: Any) -> Plain:
-    return {**scene.overview(), "cluster": group() | more}
+    return {**dashboard_fixture.overview(), "cluster": group() | more}
 
 
 def event(number: int, *changes: Plain, **more: Any) -> str:
@@ -64,9 +64,9 @@ def event(number: int, *changes: Plain, **more: Any) -> str:
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("size", SIZES)
 def test_every_view_fits_and_is_rendered(
-    browser: Browser, fake: Stage, tmp_path: Path, size: str, scheme: str
+    browser: Browser, fake: SampleAdmin, tmp_path: Path, size: str, scheme: str
 ) -> None:
-    folder = Path(PICTURES) if PICTURES else tmp_path
+    directory = Path(PICTURES) if PICTURES else tmp_path
     with view_of(browser, f"http://{fake.address}/", SIZES[size], scheme) as view:
         for name, shows in {
             "overview": "shop",
@@ -78,15 +78,15 @@ def test_every_view_fits_and_is_rendered(
             "instance": "/etc/lb/lb.toml",
         }.items():
             view.open(name)
-            view.shows(f"#view-{name}", shows)
+            view.expect_text(f"#view-{name}", shows)
             assert not view.is_wider_than_the_screen()
             assert view.tab.evaluate("scrollY") == 0, "its top is to be seen"
             if name in ("overview", "upstreams"):
-                view.shows("#tiles", "1,063")
+                view.expect_text("#tiles", "1,063")
                 expect(view.tab.locator("#events-state")).to_have_text(
                     re.compile("connected|connection lost"), timeout=PATIENCE_MS
                 )
-                view.tab.screenshot(path=folder / f"{name}-{size}-{scheme}.png")
+                view.tab.screenshot(path=directory / f"{name}-{size}-{scheme}.png")
         ground = view.tab.evaluate("getComputedStyle(document.body).backgroundColor")
 
         assert (sum(map(int, ground[4:-1].split(","))) < 200) == (scheme == "dark")
@@ -94,28 +94,34 @@ def test_every_view_fits_and_is_rendered(
         assert view.abroad == []
 
 
-def test_members_are_shown_and_followed(view: View, fake: Stage) -> None:
+def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
     view.open("cluster")
 
-    view.shows("#group-state", "3 voters: 1 can fail without losing the quorum")
-    view.shows("#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
-    view.shows(view.row("10.0.9.2:9901"), "leader")
-    view.shows(view.row("api/10.0.1.22:9000"), "unhealthy")
-    view.shows("#facts", "follower, leader lb-2")
+    view.expect_text("#group-state", "3 voters: 1 can fail without losing the quorum")
+    view.expect_text(
+        "#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410"
+    )
+    view.expect_text(view.row("10.0.9.2:9901"), "leader")
+    view.expect_text(view.row("api/10.0.1.22:9000"), "unhealthy")
+    view.expect_text("#facts", "follower, leader lb-2")
     now = [member("lb-1"), member("lb-2", lag=7), member("lb-4", role="learner")]
     now[0] |= {"last_contact_ms": 61_000, "live": False}
     fake.says("GET /v1/overview", with_group(members=now))
-    view.shows(view.row("10.0.9.1:9901"), "1m 1s ago")
-    view.shows(view.row("10.0.9.4:9901"), "learner")
+    view.expect_text(view.row("10.0.9.1:9901"), "1m 1s ago")
+    view.expect_text(view.row("10.0.9.4:9901"), "learner")
     expect(view.row("10.0.9.3:9901")).to_have_count(0)
     assert view.errors == []
 
 
 @pytest.mark.parametrize("width", [861, 1024, 1280])
-def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: Stage, width: int) -> None:
+def test_actions_stay_visible_next_to_long_names(
+    browser: Browser, fake: SampleAdmin, width: int
+) -> None:
     """Column headers also stay visible while scrolling."""
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]
-    many = scene.upstream("many", [scene.backend(name, name, 1.0) for name in names])
+    many = dashboard_fixture.upstream(
+        "many", [dashboard_fixture.backend(name, name, 1.0) for name in names]
+    )
     now = with_upstream(many)
     now["cluster"]["members"][0]["name"] = "lb-1.frankfurt.infrastructure.example"
     fake.says("GET /v1/overview", now)
@@ -133,13 +139,13 @@ def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: Stage, 
 
 def test_outlier_backend_is_highlighted(view: View) -> None:
     view.open("upstreams")
-    view.shows(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
+    view.expect_text(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
 
     expect(view.tab.locator("td.odd")).to_have_text(["46 ms"])
 
 
-def test_charts_start_at_their_first_data_point(view: View, fake: Stage) -> None:
-    told = scene.history()
+def test_charts_start_at_their_first_data_point(view: View, fake: SampleAdmin) -> None:
+    told = dashboard_fixture.history()
     fake.says("GET /v1/traffic", told | {"points": told["points"][-1:]})
     view.open()
 
@@ -150,28 +156,28 @@ def test_charts_start_at_their_first_data_point(view: View, fake: Stage) -> None
         assert len({place.split(",")[0] for place in places}) == 2, "it is as wide as its time"
 
 
-def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: Stage) -> None:
+def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: SampleAdmin) -> None:
     """With the browser's time zone, a time from one view could not be found in another."""
     at = datetime(2026, 2, 3, 23, 30, 5, tzinfo=UTC).timestamp()
-    fake.says("GET /v1/changes", {"changes": [scene.changes()[0] | {"at": at}]})
+    fake.says("GET /v1/changes", {"changes": [dashboard_fixture.changes()[0] | {"at": at}]})
     with view_of(browser, f"http://{fake.address}/", zone="Asia/Tokyo") as view:
         view.open("changes")
-        view.shows("#history", "2026-02-03 23:30:05 UTC")
+        view.expect_text("#history", "2026-02-03 23:30:05 UTC")
 
 
-def test_problems_are_listed_first(view: View, fake: Stage) -> None:
+def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
     now = with_group(detail="lb-3: no contact")
     ended = "/etc/lb/a.pem expired at 2026-12-01 00:00 UTC"
-    now["certificates"] = [scene.certificate(-3, "a.example") | {"trouble": ended}]
+    now["certificates"] = [dashboard_fixture.certificate(-3, "a.example") | {"trouble": ended}]
     now["config"] = now["config"] | {"error": "lb.toml:1:1: error: no\n    1 | x"}
-    now["upstreams"] = [scene.upstream("shop", [], usable=0, all=3)]
+    now["upstreams"] = [dashboard_fixture.upstream("shop", [], usable=0, all=3)]
     now["workers"][1]["up"] = False
     failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
     now["traffic"] = now["traffic"] | {"backends_in_trouble": [failing]}
     off = "plugin tea is disabled because it failed too often; see the daemon log"
     now["alarms"] = [{"alarm": "plugin-off", "text": off, "view": "requests"}]
     view.open()
-    view.shows("#state", "ready")
+    view.expect_text("#state", "ready")
     expect(view.tab.locator("#alarms")).to_be_hidden()
 
     fake.says("GET /v1/overview", now)
@@ -189,12 +195,12 @@ def test_problems_are_listed_first(view: View, fake: Stage) -> None:
         timeout=PATIENCE_MS,
     )
     view.tab.get_by_role("link", name="lb-3: no contact").click()
-    view.shows("#group-state", "lb-3: no contact")
+    view.expect_text("#group-state", "lb-3: no contact")
     assert view.errors == []
 
 
-def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: Stage) -> None:
-    now = scene.overview()
+def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: SampleAdmin) -> None:
+    now = dashboard_fixture.overview()
     now["alarms"] = [
         {"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}
     ]
@@ -202,25 +208,25 @@ def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: S
     fake.says("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
     view.tab.get_by_role("link", name="NEW CONNECTIONS ARE WAITING").click(timeout=PATIENCE_MS)
-    view.shows(view.row("203.0.113.7"), "9,800")
+    view.expect_text(view.row("203.0.113.7"), "9,800")
 
-    view.press("Block 203.0.113.7")
-    view.press("Block", view.tab.get_by_role("dialog"))
+    view.click("Block 203.0.113.7")
+    view.click("Block", view.tab.get_by_role("dialog"))
 
-    view.shows("#notes", "203.0.113.7 is blocked.")
+    view.expect_text("#notes", "203.0.113.7 is blocked.")
     assert fake.last("PUT").query == {"for": "1h"}
     assert view.errors == []
 
 
-def test_changes_are_listed_and_can_be_undone(view: View, fake: Stage) -> None:
+def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> None:
     fake.says("POST /v1/config/reload", {"changed": []})
     view.open("changes")
-    view.shows(view.row("route.api removed"), "ops")
+    view.expect_text(view.row("route.api removed"), "ops")
     expect(view.row("shop-4 now has state draining")).to_have_count(1)
 
-    view.press("Undo reloaded: route.api removed")
+    view.click("Undo reloaded: route.api removed")
 
-    view.shows("#notes", "Undone: reloaded: route.api removed")
+    view.expect_text("#notes", "Undone: reloaded: route.api removed")
     assert fake.last("POST").query == {"undo": "true"}
     view.open()
     expect(view.tab.locator("#by-class .marks line")).to_have_count(2, timeout=PATIENCE_MS)
@@ -245,54 +251,54 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: Stage) -> None:
     ],
 )
 def test_unhealthy_cluster_is_shown_prominently(
-    view: View, fake: Stage, more: Plain, says: str
+    view: View, fake: SampleAdmin, more: Plain, says: str
 ) -> None:
     fake.says("GET /v1/overview", with_group(**more))
 
     view.open("cluster")
 
-    view.shows("#trouble", says)
-    view.shows("#group-state", says)
+    view.expect_text("#trouble", says)
+    view.expect_text("#group-state", says)
     expect(view.tab.locator("#members button:visible")).to_have_count(0)
-    fake.says("GET /v1/overview", scene.overview())
+    fake.says("GET /v1/overview", dashboard_fixture.overview())
     expect(view.tab.locator("#trouble")).to_be_hidden(timeout=PATIENCE_MS)
 
 
-def test_leadership_is_transferred_after_confirmation(view: View, fake: Stage) -> None:
+def test_leadership_is_transferred_after_confirmation(view: View, fake: SampleAdmin) -> None:
     fake.refuses(
         "POST /v1/cluster/transfer-leader", 503, "no-quorum", "lb-1 did not take over in time"
     )
     view.open("cluster")
 
-    view.press("Make lb-1 the leader")
-    view.shows("dialog", "Transfer leadership to lb-1?")
-    view.press("Cancel")
+    view.click("Make lb-1 the leader")
+    view.expect_text("dialog", "Transfer leadership to lb-1?")
+    view.click("Cancel")
     assert not [each for each in fake.asked if each.method == "POST"]
-    view.press("Make lb-1 the leader")
-    view.press("Make leader")
-    view.shows("dialog .trouble", "Lb-1 did not take over in time")
+    view.click("Make lb-1 the leader")
+    view.click("Make leader")
+    view.expect_text("dialog .trouble", "Lb-1 did not take over in time")
     fake.says("POST /v1/cluster/transfer-leader", {"leader": "lb-1"})
     fake.says("GET /v1/overview", with_group(leader="lb-1"))
-    view.press("Make leader")
+    view.click("Make leader")
 
-    view.shows(view.row("10.0.9.1:9901"), "leader")
+    view.expect_text(view.row("10.0.9.1:9901"), "leader")
     assert fake.last("POST").plain == {"to": "lb-1"}
     assert [text for text in view.errors if "503" not in text] == []
 
 
 def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(
-    view: View, fake: Stage
+    view: View, fake: SampleAdmin
 ) -> None:
     fake.refuses(
         "PATCH /v1/upstreams/shop/backends/shop-1", 412, "precondition-failed", "it is at 32"
     )
     view.open("upstreams/shop")
-    view.shows(view.row("shop-1"), "active")
+    view.expect_text(view.row("shop-1"), "active")
 
-    view.press("Drain shop-1")
+    view.click("Drain shop-1")
 
-    view.shows("#notes", "Another change was made first")
-    now = scene.overview()
+    view.expect_text("#notes", "Another change was made first")
+    now = dashboard_fixture.overview()
     now["upstreams"][0]["backends"][0] |= {"weight": 9, "revision": 32}
     fake.says("GET /v1/overview", now)
     expect(view.row("shop-1").locator("[data-title=Weight]")).to_have_text("9")
@@ -304,139 +310,148 @@ def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(
     [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo"})],
 )
 def test_only_actions_allowed_for_the_role_are_offered(
-    view: View, fake: Stage, role: str, offered: set[str]
+    view: View, fake: SampleAdmin, role: str, offered: set[str]
 ) -> None:
     fake.says("GET /v1/session", {"name": "eyes", "role": role, "ttl": None})
     found: set[str] = set()
 
     for name, shows in (("upstreams", "shop-1"), ("traffic", "search"), ("changes", "backup")):
         view.open(name)
-        view.shows(f"#view-{name}", shows)
+        view.expect_text(f"#view-{name}", shows)
         found |= set(view.tab.locator("main button:visible").all_inner_texts())
 
-    view.shows("#who", f"eyes ({role})")
+    view.expect_text("#who", f"eyes ({role})")
     assert found - {"Enable"} == offered
 
 
-def test_route_can_be_split_and_lock_released(view: View, fake: Stage) -> None:
+def test_route_can_be_split_and_lock_released(view: View, fake: SampleAdmin) -> None:
     shares = {"route": "shop", "shares": {"shop": "100%"}, "source": "file", "changed": None}
     fake.says("GET /v1/splits", {"revision": 31, "splits": [shares]})
     fake.says("PUT /v1/splits/shop", {"revision": 32, "routed": True})
     fake.says("POST /v1/locks/backup/break", {"revision": 33})
 
     view.open("traffic")
-    view.press("Split shop")
+    view.click("Split shop")
     view.tab.get_by_label("Add upstream").select_option("search")
     view.tab.get_by_label("search", exact=True).fill("5")
-    view.press("Apply split")
-    view.shows("dialog .trouble", "add up to 105 %")
+    view.click("Apply split")
+    view.expect_text("dialog .trouble", "add up to 105 %")
     view.tab.get_by_label("shop", exact=True).fill("95")
-    view.press("Apply split")
-    view.shows("#notes", "The traffic split for shop was updated")
+    view.click("Apply split")
+    view.expect_text("#notes", "The traffic split for shop was updated")
     assert fake.last("PUT").plain == {"shares": {"shop": "95%", "search": "5%"}}
 
     view.open("changes")
-    view.press("Break lock")
+    view.click("Break lock")
     view.tab.get_by_label("Type backup to confirm").fill("backup")
-    view.press("Break lock", view.tab.locator("dialog"))
-    view.shows("#notes", "Lock backup was released")
+    view.click("Break lock", view.tab.locator("dialog"))
+    view.expect_text("#notes", "Lock backup was released")
     assert fake.last("POST").path == "/v1/locks/backup/break"
     assert view.errors == []
 
 
-def test_thousands_of_backends_are_searchable_but_not_all_rendered(view: View, fake: Stage) -> None:
-    some = [scene.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
-    fake.says("GET /v1/overview", with_upstream(scene.upstream("many", some, all=5000, found=5000)))
+def test_thousands_of_backends_are_searchable_but_not_all_rendered(
+    view: View, fake: SampleAdmin
+) -> None:
+    some = [dashboard_fixture.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
+    fake.says(
+        "GET /v1/overview",
+        with_upstream(dashboard_fixture.upstream("many", some, all=5000, found=5000)),
+    )
     view.open("upstreams")
-    view.shows("#more-text", "Showing 200 of 5,000 backends")
+    view.expect_text("#more-text", "Showing 200 of 5,000 backends")
 
     view.tab.keyboard.press("/")
     view.tab.keyboard.type("b42")
 
     expect(view.tab.get_by_label("Find a backend")).to_have_value("b42")
     view.tab.wait_for_event("request", lambda each: "find=b42" in each.url, timeout=PATIENCE_MS)
-    view.press("Show more")
+    view.click("Show more")
     view.tab.wait_for_event("request", lambda each: "limit=2400" in each.url, timeout=PATIENCE_MS)
     assert view.errors == []
 
 
-def test_failing_upstreams_come_first_among_thousands(view: View, fake: Stage) -> None:
+def test_failing_upstreams_come_first_among_thousands(view: View, fake: SampleAdmin) -> None:
     """Rendering all of them takes 130,000 elements and freezes a browser for seconds."""
     down = {"usable": False, "reason": "refused", "health": "unhealthy"}
     many = [
-        scene.upstream(
-            f"u{i}", [scene.backend(f"10.0.0.{i}:80", "", 1.0, **(down if i == 777 else {}))]
+        dashboard_fixture.upstream(
+            f"u{i}",
+            [dashboard_fixture.backend(f"10.0.0.{i}:80", "", 1.0, **(down if i == 777 else {}))],
         )
         for i in range(1000)
     ]
-    fake.says("GET /v1/overview", {**scene.overview(), "upstreams": many})
+    fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "upstreams": many})
     view.open("upstreams")
-    view.shows("#upstream-panels article >> nth=0", "u777")
-    view.shows("#more-text", "Showing 50 of 1,000 backends, with problems first")
+    view.expect_text("#upstream-panels article >> nth=0", "u777")
+    view.expect_text("#more-text", "Showing 50 of 1,000 backends, with problems first")
     expect(view.tab.locator("#upstream-panels article")).to_have_count(50)
 
     view.tab.locator("#tabs a", has_text="Overview").click()
-    view.shows("#summary tbody tr >> nth=0", "u777")
-    view.shows("#summary", "Showing 200 of 1,000 rows")
+    view.expect_text("#summary tbody tr >> nth=0", "u777")
+    view.expect_text("#summary", "Showing 200 of 1,000 rows")
     assert view.errors == []
 
 
-def test_removed_backend_is_restored_with_its_labels(view: View, fake: Stage) -> None:
+def test_removed_backend_is_restored_with_its_labels(view: View, fake: SampleAdmin) -> None:
     fake.says(
-        "GET /v1/overview", with_upstream(scene.upstream("shop", [scene.backend("b", "", 1)]))
+        "GET /v1/overview",
+        with_upstream(dashboard_fixture.upstream("shop", [dashboard_fixture.backend("b", "", 1)])),
     )
     for method in ("DELETE", "PUT"):
         fake.says(f"{method} /v1/upstreams/shop/backends/b", {})
     view.open("upstreams")
-    view.press("Edit b")
-    view.press("Remove this backend")
+    view.click("Edit b")
+    view.click("Remove this backend")
     view.tab.get_by_label("Type b to confirm").fill("b")
-    view.press("Remove", view.tab.locator("dialog"))
-    view.shows("#notes", "b was removed")
-    view.press("Undo", view.tab.locator("#notes"))
-    view.shows("#notes", "Undone")
+    view.click("Remove", view.tab.locator("dialog"))
+    view.expect_text("#notes", "b was removed")
+    view.click("Undo", view.tab.locator("#notes"))
+    view.expect_text("#notes", "Undone")
 
-    assert fake.last("PUT").plain["labels"] == scene.DETAILS["labels"] != {}
+    assert fake.last("PUT").plain["labels"] == dashboard_fixture.DETAILS["labels"] != {}
     assert view.errors == []
 
 
-def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: Stage) -> None:
+def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: SampleAdmin) -> None:
     """The page must not blame the instance, which is responding."""
     view.open()
-    view.shows("#state", "ready")
-    fake.says("GET /v1/overview", {**scene.overview(), "version": "9.0.0", "workers": None})
+    view.expect_text("#state", "ready")
+    fake.says(
+        "GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "workers": None}
+    )
 
-    view.shows("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
+    view.expect_text("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 
 
-def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: Stage) -> None:
+def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: SampleAdmin) -> None:
     def now(**more: Any) -> None:
-        backend = scene.backend("b", "10.0.0.1:80", 1, **more)
-        fake.says("GET /v1/overview", with_upstream(scene.upstream("shop", [backend])))
+        backend = dashboard_fixture.backend("b", "10.0.0.1:80", 1, **more)
+        fake.says("GET /v1/overview", with_upstream(dashboard_fixture.upstream("shop", [backend])))
 
     now()
     path = "/v1/upstreams/shop/backends/b"
     fake.refuses(f"PATCH {path}", 412, "precondition-failed", "it is at revision 32")
     view.open("upstreams")
-    view.press("Edit b")
+    view.click("Edit b")
     view.tab.get_by_label("Weight").fill("7")
-    view.press("Save")
-    view.shows("dialog .trouble", "Another change was made first")
+    view.click("Save")
+    view.expect_text("dialog .trouble", "Another change was made first")
     now(revision=32, weight=5)
     weight = view.tab.locator("#upstream-panels [data-title=Weight]")
     expect(weight).to_have_text("5", timeout=PATIENCE_MS)
     fake.says(f"PATCH {path}", {})
-    view.press("Save")
-    view.shows("#notes", "b: weight 7")
+    view.click("Save")
+    view.expect_text("#notes", "b: weight 7")
 
     assert fake.last("PATCH").headers["If-Match"] == '"32"'
 
 
 def with_upstream(upstream: Plain) -> Plain:
-    return {**scene.overview(), "upstreams": [upstream]}
+    return {**dashboard_fixture.overview(), "upstreams": [upstream]}
 
 
-def test_events_are_shown_newest_first_and_resume(view: View, fake: Stage) -> None:
+def test_events_are_shown_newest_first_and_resume(view: View, fake: SampleAdmin) -> None:
     added = {"upstream": "app", "key": "x:1", "what": "added", "backend": {"weight": 1}}
     changed = {
         "upstream": "app",
@@ -447,94 +462,96 @@ def test_events_are_shown_newest_first_and_resume(view: View, fake: Stage) -> No
     }
     by = {"token": "ops", "member": "b", "source": "api", "note": "more"}
     fake.answers["GET", "/v1/events"] = [
-        (200, created(8) + event(8, added, by=by)),
-        (200, created(9) + event(9, changed) + event(10, kind="member-add", member="e")),
-        (200, created(11) + event(11, kind="raise-level")),
-        (200, created(12)),
+        (200, first_event_frame(8) + event(8, added, by=by)),
+        (200, first_event_frame(9) + event(9, changed) + event(10, kind="member-add", member="e")),
+        (200, first_event_frame(11) + event(11, kind="raise-level")),
+        (200, first_event_frame(12)),
     ]
 
     view.open("changes")
 
-    view.shows("#events li >> nth=0", "raise-level")
-    view.shows("#events li >> nth=1", "member-add e")
-    view.shows("#events li >> nth=2", "app: <b>x:1</b> changed: weight 3")
-    view.shows("#events li >> nth=3", "app: x:1 added (ops through b: more)")
+    view.expect_text("#events li >> nth=0", "raise-level")
+    view.expect_text("#events li >> nth=1", "member-add e")
+    view.expect_text("#events li >> nth=2", "app: <b>x:1</b> changed: weight 3")
+    view.expect_text("#events li >> nth=3", "app: x:1 added (ops through b: more)")
     expect(view.tab.locator("#events-none")).to_be_hidden()
     asked = [each for each in fake.asked if each.path == "/v1/events"]
     assert [each.headers.get("Last-Event-ID") for each in asked[:3]] == [None, "8", "10"]
     assert view.errors == []
 
 
-def test_missed_events_are_reported(view: View, fake: Stage) -> None:
+def test_missed_events_are_reported(view: View, fake: SampleAdmin) -> None:
     fake.answers["GET", "/v1/events"] = [
-        (200, created(8) + event(8)),
+        (200, first_event_frame(8) + event(8)),
         (410, {"code": "compacted", "detail": "it was compacted"}),
         (410, {"code": "compacted", "detail": "it was compacted"}),
-        (200, created(99) + event(99, kind="of-later")),
-        (200, created(100)),
+        (200, first_event_frame(99) + event(99, kind="of-later")),
+        (200, first_event_frame(100)),
     ]
 
     view.open("changes")
 
-    view.shows("#events li >> nth=1", "missed events starting at revision 9")
-    view.shows("#events li >> nth=0", "of-later")
+    view.expect_text("#events li >> nth=1", "missed events starting at revision 9")
+    view.expect_text("#events li >> nth=0", "of-later")
 
 
-def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: Stage) -> None:
+def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: SampleAdmin) -> None:
     said = {"code": "unauthorized", "detail": "a token is needed", "status": 401}
     fake.says("GET /v1/session", said, status=401)
     fake.says("GET /v1/overview", said, status=401)
     fake.refuses("POST /v1/session", 401, "unauthorized", "that token is not valid")
     view.open()
 
-    view.shows("#session", "requires a token")
-    view.shows("#state", "signed out")
+    view.expect_text("#session", "requires a token")
+    view.expect_text("#state", "signed out")
     expect(view.tab.locator("#panels")).to_be_hidden()
     view.tab.get_by_label("Token").fill("wrong")
-    view.press("Sign in")
-    view.shows("#session-trouble", "that token is not valid")
+    view.click("Sign in")
+    view.expect_text("#session-trouble", "that token is not valid")
     assert fake.last("POST").plain == {"token": "wrong"}
     assert not [each for each in fake.asked if each.path == "/v1/events"]
 
     fake.says("POST /v1/session", {"name": "ops", "role": "admin", "key": "k-1"})
     fake.says("DELETE /v1/session", None, status=204)
     fake.says("GET /v1/session", {"name": "ops", "role": "admin", "ttl": None})
-    fake.says("GET /v1/overview", scene.overview())
+    fake.says("GET /v1/overview", dashboard_fixture.overview())
     view.tab.get_by_label("Token").fill("right")
-    view.press("Sign in")
-    view.shows("#state", "ready")
+    view.click("Sign in")
+    view.expect_text("#state", "ready")
     expect(view.tab.locator("#session")).to_be_hidden()
     assert "k-1" in {each.headers.get("X-Session-Key") for each in fake.asked}
 
     fake.says("GET /v1/overview", said, status=401)
-    view.shows("#session-trouble", "a token is needed")
+    view.expect_text("#session-trouble", "a token is needed")
     assert [text for text in view.errors if "401" not in text] == []
 
 
-def test_signing_out_ends_the_session(view: View, fake: Stage) -> None:
+def test_signing_out_ends_the_session(view: View, fake: SampleAdmin) -> None:
     fake.says("DELETE /v1/session", None, status=204)
     view.open()
-    view.shows("#state", "ready")
+    view.expect_text("#state", "ready")
     expect(view.tab.locator("#sign-out")).to_be_hidden()  # Not signed in.
     view.tab.evaluate("sessionStorage.setItem('lb-signed-in', 'yes')")
     view.tab.reload()
 
-    view.press("Sign out")
+    view.click("Sign out")
 
-    view.shows("#state", "ready")
+    view.expect_text("#state", "ready")
     expect(view.tab.locator("#sign-out")).to_be_hidden()
     assert fake.last("DELETE").path == "/v1/session"
 
 
-def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: Stage) -> None:
+def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: SampleAdmin) -> None:
     """It is not parsed as HTML and cannot change the direction of adjacent text."""
     evil = "<b>x</b>\u202e\u2066\x1b[2J"
     change = {"upstream": "app", "key": evil, "what": "added", "backend": {}}
-    fake.says("GET /v1/events", created(1) + event(2, change, by={"token": "a", "note": evil}))
-    fake.says("GET /v1/overview", {**scene.overview(), "name": evil})
+    fake.says(
+        "GET /v1/events", first_event_frame(1) + event(2, change, by={"token": "a", "note": evil})
+    )
+    fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "name": evil})
 
     view.open()
-    view.shows("#events", "<b>x</b>\\u{202e}\\u{2066}\\u{1b}[2J added")
-    view.shows("#name", "<b>x</b>\\u{202e}")
+    view.expect_text("#events", "<b>x</b>\\u{202e}\\u{2066}\\u{1b}[2J added")
+    view.expect_text("#name", "<b>x</b>\\u{202e}")
 
     assert not re.search("[\u202e\u2066\x1b]", view.tab.inner_text("body") + view.tab.title())

@@ -14,22 +14,22 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, Office, office_in
+from admin_harness import APP, FIRST, PATIENCE, AdminHarness, admin_harness_in
 
 from e2e.harness import UnixConnection
 from lb.admin import events
-from lb.admin.events import DETAILS, EventLog, as_plain
+from lb.admin.events import CLOSE_DETAILS, EventLog, event_dict
 from lb.cluster.proposals import NoQuorum
-from lb.cluster.state_machine import Applied
+from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
-    By,
+    Actor,
+    FileBackend,
     Member,
     PutBackend,
     Registry,
     RemoveBackend,
-    Said,
     SyncFile,
-    change_member,
+    apply_member_change,
     encode_member,
 )
 
@@ -46,7 +46,7 @@ class Frame:
 class Stream:
     """A reader of `/v1/events`."""
 
-    def __init__(self, office: Office, query: str = "", **headers: str) -> None:
+    def __init__(self, office: AdminHarness, query: str = "", **headers: str) -> None:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         self._connection = (
             UnixConnection(office.unix_path)
@@ -91,7 +91,7 @@ class Stream:
         return [frame.id for frame in frames]
 
 
-def write(office: Office, weight: int) -> None:
+def write(office: AdminHarness, weight: int) -> None:
     """Create one revision."""
     assert office.ask("PATCH", FIRST, {"weight": weight}).status == 200
 
@@ -99,7 +99,7 @@ def write(office: Office, weight: int) -> None:
 # --- Event contents ---------------------------------------------------------------------------
 
 
-def test_stream_starts_with_its_starting_revision(office: Office) -> None:
+def test_stream_starts_with_its_starting_revision(office: AdminHarness) -> None:
     with Stream(office) as stream:
         created = stream.event()
 
@@ -109,7 +109,7 @@ def test_stream_starts_with_its_starting_revision(office: Office) -> None:
     assert created.plain == {"revision": 2, "from": 3}
 
 
-def test_event_has_the_change_time_author_and_new_state(office: Office) -> None:
+def test_event_has_the_change_time_author_and_new_state(office: AdminHarness) -> None:
     with Stream(office) as stream:
         stream.event()
         office.ask("PATCH", f"{FIRST}?note=ticket%2042", {"weight": 5})
@@ -127,7 +127,7 @@ def test_event_has_the_change_time_author_and_new_state(office: Office) -> None:
     assert "changed" not in change["backend"]
 
 
-def test_one_revision_is_one_event(office: Office) -> None:
+def test_one_revision_is_one_event(office: AdminHarness) -> None:
     with Stream(office) as stream:
         stream.event()
         body = {"backends": {"127.0.0.1:9001": None, "127.0.0.1:9009": None}}
@@ -145,7 +145,7 @@ def test_one_revision_is_one_event(office: Office) -> None:
     assert all("backend" not in each for each in both.plain["changes"])
 
 
-def test_no_op_write_produces_no_event(office: Office) -> None:
+def test_no_op_write_produces_no_event(office: AdminHarness) -> None:
     with Stream(office) as stream:
         stream.event()
         write(office, 1)
@@ -155,13 +155,13 @@ def test_no_op_write_produces_no_event(office: Office) -> None:
 
 
 def test_membership_changes_produce_events() -> None:
-    by = By(token="ops", member="a")
-    registry = change_member(Registry(id="g"), "add", 7, encode_member("b", "b:1", by, 9.0))
-    gone = change_member(registry, "remove", 7, encode_member("", "", by, 10.0))
+    by = Actor(token="ops", member="a")
+    registry = apply_member_change(Registry(id="g"), "add", 7, encode_member("b", "b:1", by, 9.0))
+    gone = apply_member_change(registry, "remove", 7, encode_member("", "", by, 10.0))
 
     made: dict[str, Any] = {"member": "b", "by": by}
-    added = as_plain(Applied(1, 1, registry, True, member_change="add", at=9.0, **made))
-    removed = as_plain(Applied(2, 1, gone, True, member_change="remove", at=10.0, **made))
+    added = event_dict(AppliedEntry(1, 1, registry, True, member_change="add", at=9.0, **made))
+    removed = event_dict(AppliedEntry(2, 1, gone, True, member_change="remove", at=10.0, **made))
 
     assert (added["revision"], added["at"], added["kind"]) == (1, 9.0, "member-add")
     assert (added["member"], added["by"]["token"], added["changes"]) == ("b", "ops", [])
@@ -173,7 +173,7 @@ def test_membership_changes_produce_events() -> None:
 # --- Resuming ---------------------------------------------------------------------------------
 
 
-def test_events_resume_without_gaps_or_duplicates(office: Office) -> None:
+def test_events_resume_without_gaps_or_duplicates(office: AdminHarness) -> None:
     for weight in range(2, 12):
         write(office, weight)  # Revisions 3 to 12.
 
@@ -191,7 +191,7 @@ def test_events_resume_without_gaps_or_duplicates(office: Office) -> None:
         assert stream.ids(1) == [14]
 
 
-def test_all_readers_see_the_same_events(office: Office) -> None:
+def test_all_readers_see_the_same_events(office: AdminHarness) -> None:
     streams = [Stream(office) for _ in range(20)]
     for stream in streams:
         stream.event()
@@ -204,7 +204,7 @@ def test_all_readers_see_the_same_events(office: Office) -> None:
 
 
 @pytest.mark.parametrize("wanted", ["?from=0", "?from=1", "?from=2"])
-def test_revisions_before_this_controller_are_compacted(office: Office, wanted: str) -> None:
+def test_revisions_before_this_controller_are_compacted(office: AdminHarness, wanted: str) -> None:
     write(office, 2)
 
     answer = office.get(f"/v1/events{wanted}")
@@ -214,27 +214,27 @@ def test_revisions_before_this_controller_are_compacted(office: Office, wanted: 
     assert (plain["compact_revision"], plain["current_revision"], plain["oldest"]) == (2, 3, 3)
 
 
-def test_reader_ahead_of_the_registry_gets_an_error(office: Office) -> None:
+def test_reader_ahead_of_the_registry_gets_an_error(office: AdminHarness) -> None:
     answer = office.get("/v1/events", Last_Event_ID="40")
 
     assert (answer.status, answer.code) == (410, "compacted")
     assert (answer.plain["compact_revision"], answer.plain["current_revision"]) == (2, 2)
-    assert office.instance.group.called == [("confirm",)], (
+    assert office.instance.cluster.called == [("confirm",)], (
         "another member may have a newer revision"
     )
 
 
 def test_reader_ahead_of_a_lagging_member_gets_later_events(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group, store = office.instance.group, office.instance.memory_store
+    group, store = office.instance.cluster, office.instance.memory_store
 
     async def catch_up() -> None:
-        by = By(member="a")
+        by = Actor(member="a")
         put = PutBackend(upstream="app", by=by, at=1.0, key="127.0.0.1:9009")
         await store.propose(put)
 
-    monkeypatch.setattr(group, "confirm", catch_up)
+    monkeypatch.setattr(group, "read_barrier", catch_up)
 
     with Stream(office, Last_Event_ID="3") as stream:
         assert stream.event().plain == {"revision": 3, "from": 4}
@@ -244,15 +244,15 @@ def test_reader_ahead_of_a_lagging_member_gets_later_events(
 
 
 @pytest.mark.parametrize("query", ["?from=-1", "?from=x", "?from=", "?from=" + "9" * 30])
-def test_invalid_revision_is_rejected(office: Office, query: str) -> None:
+def test_invalid_revision_is_rejected(office: AdminHarness, query: str) -> None:
     assert office.get(f"/v1/events{query}").code == "bad-request"
     assert office.get("/v1/events", Last_Event_ID="x").code == "bad-request"
 
 
 def test_bookmark_confirms_that_all_events_were_sent(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "BOOKMARK_SECONDS", 0.02)
+    monkeypatch.setattr(events, "BOOKMARK_S", 0.02)
     with Stream(office) as stream:
         stream.event()
         bookmark = stream.event()
@@ -275,26 +275,26 @@ def end_of(stream: Stream) -> Frame:
     while (frame := stream.next()) is not None:
         last = frame
     assert last.kind == "closed"
-    assert last.plain["detail"] == DETAILS[last.plain["reason"]]
+    assert last.plain["detail"] == CLOSE_DETAILS[last.plain["reason"]]
     assert last.plain["resume"] == last.plain["revision"] + 1
     assert last.id == last.plain["revision"]
     return last
 
 
 def test_stream_ends_with_a_reason_when_the_leader_is_lost(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "LEADER_LOST_SECONDS", 0.05)
-    monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(events, "LEADER_LOST_S", 0.05)
+    monkeypatch.setattr(events, "TICK_S", 0.01)
     with Stream(office) as stream:
         stream.event()
         write(office, 2)
-        office.instance.group.leader = ""
+        office.instance.cluster.leader = ""
         end = end_of(stream)
 
     assert (end.plain["reason"], end.plain["revision"]) == ("no-leader", 3)
     assert office.get("/v1/events").code == "no-quorum", "requests do not wait for a lost leader"
-    office.instance.group.leader = "b"
+    office.instance.cluster.leader = "b"
     with Stream(office, Last_Event_ID="3") as stream:
         stream.event()
         write(office, 3)
@@ -302,22 +302,22 @@ def test_stream_ends_with_a_reason_when_the_leader_is_lost(
 
 
 def test_stream_survives_a_brief_loss_of_the_leader(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(events, "TICK_S", 0.01)
     with Stream(office) as stream:
         stream.event()
-        office.instance.group.leader = ""
+        office.instance.cluster.leader = ""
         began = monotonic()
         while monotonic() - began < 0.1:
             office.get("/v1/status")
-        office.instance.group.leader = "b"
+        office.instance.cluster.leader = "b"
         write(office, 2)
         assert stream.ids(1) == [3]
 
 
 def test_stream_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> None:
-    with office_in(tmp_path) as office:
+    with admin_harness_in(tmp_path) as office:
         stream = Stream(office)
         stream.event()
 
@@ -325,7 +325,7 @@ def test_stream_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> No
         assert end_of(stream).plain["reason"] == "stopping"
 
 
-def clogged(office: Office) -> socket.socket:
+def clogged(office: AdminHarness) -> socket.socket:
     """Open an event stream with a tiny receive buffer, and read nothing."""
     client = socket.socket()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -348,14 +348,14 @@ def read_all(client: socket.socket) -> bytes:
 
 
 def test_slow_reader_is_disconnected_and_can_resume(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It delays no other reader, uses bounded memory and misses no event."""
-    monkeypatch.setattr(events, "BEHIND_BYTES_MAX", 1 << 20)
-    monkeypatch.setattr(events, "CLOSE_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(events, "LAG_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(events, "CLOSE_TIMEOUT_S", 0.05)
     keys = [f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(1000)]
-    said = tuple(Said(key) for key in keys)
-    office.propose(SyncFile(upstream="app", by=By(), at=1.0, said=said))
+    said = tuple(FileBackend(key) for key in keys)
+    office.propose(SyncFile(upstream="app", by=Actor(), at=1.0, said=said))
     with clogged(office) as slow, Stream(office) as quick:
         quick.event()
         written = 3
@@ -375,12 +375,14 @@ def test_slow_reader_is_disconnected_and_can_resume(
         assert resumed.ids(written - seen[-1]) == list(range(seen[-1] + 1, written + 1))
 
 
-async def watchers(office: Office) -> int:
+async def watchers(office: AdminHarness) -> int:
     """Return the number of open streams."""
     return len(office.admin.events.watchers)
 
 
-def test_number_of_streams_is_limited(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_streams_is_limited(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(events, "WATCHERS_MAX", 1)
     with Stream(office) as first:
         first.event()
@@ -396,9 +398,9 @@ def test_number_of_streams_is_limited(office: Office, monkeypatch: pytest.Monkey
 
 
 def test_snapshot_ends_streams_that_would_miss_events(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(events, "TICK_S", 0.01)
     store = office.instance.memory_store
     with Stream(office) as stream:
         stream.event()
@@ -414,10 +416,10 @@ def test_snapshot_ends_streams_that_would_miss_events(
 
 
 def test_registry_of_another_cluster_ends_streams(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member that was wiped and rejoined may see lower revisions."""
-    monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(events, "TICK_S", 0.01)
     store = office.instance.memory_store
     with Stream(office) as stream:
         stream.event()
@@ -431,18 +433,18 @@ def test_registry_of_another_cluster_ends_streams(
 # --- Event history ----------------------------------------------------------------------------
 
 
-def applied(registry: Registry, count: int) -> Iterator[Applied]:
+def applied(registry: Registry, count: int) -> Iterator[AppliedEntry]:
     """Yield the next revisions of a registry."""
-    command = RemoveBackend(upstream="app", by=By(), at=1.0, key="x")
+    command = RemoveBackend(upstream="app", by=Actor(), at=1.0, key="x")
     for number in range(1, count + 1):
         after = replace(registry, revision=registry.revision + number)
-        yield Applied(number, 1, after, True, command)
+        yield AppliedEntry(number, 1, after, True, command)
 
 
 def taken(log: EventLog, count: int) -> None:
     registry = Registry(id=log.id, revision=log.newest)
     for each in applied(registry, count):
-        assert log.take(each)
+        assert log.append(each)
 
 
 def test_history_is_bounded_by_count_age_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -451,16 +453,16 @@ def test_history_is_bounded_by_count_age_and_bytes(monkeypatch: pytest.MonkeyPat
     taken(log, events.HISTORY_REVISIONS_MAX + 5)
     assert (log.compacted, log.newest) == (15, 10 + events.HISTORY_REVISIONS_MAX + 5)
 
-    now[0] = events.HISTORY_SECONDS_MAX - 1
+    now[0] = events.HISTORY_AGE_MAX_S - 1
     taken(log, 3)
-    now[0] = events.HISTORY_SECONDS_MAX + 1
+    now[0] = events.HISTORY_AGE_MAX_S + 1
     log.trim()
     assert log.newest - log.compacted == 3
-    assert [each.revision for each in log.after(log.compacted)] == [
+    assert [each.revision for each in log.events_after(log.compacted)] == [
         log.newest - 2, log.newest - 1, log.newest
     ]  # fmt: skip
 
-    size = len(log.after(log.newest - 1)[0].frame)
+    size = len(log.events_after(log.newest - 1)[0].frame)
     monkeypatch.setattr(events, "HISTORY_BYTES_MAX", 2 * size)
     taken(log, 4)
     assert log.newest - log.compacted == 2
@@ -472,30 +474,30 @@ def test_history_is_read_in_chunks_of_whole_events() -> None:
 
     place, seen = 0, []
     while place < log.newest:
-        piece = log.after(place)
+        piece = log.events_after(place)
         assert piece
         assert sum(len(each.frame) for each in piece) <= events.WRITE_BYTES
         seen += [each.revision for each in piece]
         place = piece[-1].revision
 
     assert seen == list(range(1, 3001))
-    assert not log.after(place)
+    assert not log.events_after(place)
 
 
 def test_log_replay_produces_no_new_events() -> None:
     log = EventLog(Registry(id="g", revision=5), lambda: 0.0)
 
-    assert not any(log.take(each) for each in applied(Registry(id="g"), 5))
+    assert not any(log.append(each) for each in applied(Registry(id="g"), 5))
     assert (log.compacted, log.newest) == (5, 5)
 
 
 def test_revision_gap_compacts_the_earlier_history() -> None:
     log = EventLog(Registry(id="g"), lambda: 0.0)
     taken(log, 4)
-    assert not log.follow(Registry(id="g", revision=4))
+    assert not log.catch_up(Registry(id="g", revision=4))
 
     for each in applied(Registry(id="g", revision=9), 2):
-        assert log.take(each)
+        assert log.append(each)
 
     assert (log.compacted, log.newest) == (9, 11)
-    assert [each.revision for each in log.after(9)] == [10, 11]
+    assert [each.revision for each in log.events_after(9)] == [10, 11]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
 from cli.harness import run
-from lb.admin.failure_summary import LABELS, in_words
-from lb.admin.recent_stats import Recent
+from lb.admin.failure_summary import LABELS, format_failures
+from lb.admin.recent_stats import RecentStats
 
 TIMEOUT = "GET", "504", "backend_timeout"
 TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
@@ -52,10 +52,10 @@ TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
 def test_failures_are_reported_with_their_location(
     failures: Mapping[tuple[str, ...], float], words: str
 ) -> None:
-    assert in_words(failures, 116, TRIES) == words
+    assert format_failures(failures, 116, TRIES) == words
 
 
-def test_every_view_reports_the_same_failures(office: Office) -> None:
+def test_every_view_reports_the_same_failures(office: AdminHarness) -> None:
     meters = office.instance.meters
     for _ in range(2):
         asked = meters.counter(
@@ -84,14 +84,14 @@ def test_every_view_reports_the_same_failures(office: Office) -> None:
     ],
 )
 def test_backend_with_all_timeouts_is_reported_from_three_on(
-    office: Office, ends: Mapping[str, tuple[int, int]], named: list[str]
+    office: AdminHarness, ends: Mapping[str, tuple[int, int]], named: list[str]
 ) -> None:
-    meters, recent = office.instance.meters, Recent(office.instance)
+    meters, recent = office.instance.meters, RecentStats(office.instance)
     for backend, (well, late) in ends.items():
         place = {"upstream": "elsewhere", "backend": backend}
         meters.view[meters.counter("lb_backend_requests_total", **place, code="2xx")] += well
         meters.view[meters.counter("lb_backend_errors_total", **place, kind="timeout")] += late
 
-    found = recent.troubles(office.instance.reading())["backends_in_trouble"]
+    found = recent.problem_summary(office.instance.read_counters())["backends_in_trouble"]
 
     assert [each["backend"] for each in found] == named

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from admin_harness import Office
+from admin_harness import AdminHarness
 
 from lb.balance.outlier import Ejection
-from lb.health.overrides import Overrides
-from lb.ipc.config_snapshot import Assembly, Composer, Sources
+from lb.health.overrides import BackendOverrides
+from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import Health, State
 
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 
 
-def test_forcing_is_reported_and_needs_no_registry_write(office: Office) -> None:
+def test_forcing_is_reported_and_needs_no_registry_write(office: AdminHarness) -> None:
     answer = office.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
     assert answer.status == 200
     assert answer.plain == {
@@ -28,14 +28,14 @@ def test_forcing_is_reported_and_needs_no_registry_write(office: Office) -> None
     assert office.ask("GET", "/v1/status").plain["forced"] == []
 
 
-def test_invalid_force_request_is_rejected(office: Office) -> None:
+def test_invalid_force_request_is_rejected(office: AdminHarness) -> None:
     assert office.ask("POST", f"{BACKEND}/force", {"to": "sideways"}).status == 400
     assert office.ask("POST", f"{BACKEND}/force", {"up": True}).status == 400
     assert office.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/force", {}).status == 404
     assert office.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/force", {}).status == 404
 
 
-def test_removal_aborts_requests_only_if_asked_to(office: Office) -> None:
+def test_removal_aborts_requests_only_if_asked_to(office: AdminHarness) -> None:
     assert office.ask("DELETE", BACKEND).status == 200
     assert office.instance.cuts == []
     other = "/v1/upstreams/app/backends/127.0.0.1:9002"
@@ -43,35 +43,35 @@ def test_removal_aborts_requests_only_if_asked_to(office: Office) -> None:
     assert office.instance.cuts == [("app", "127.0.0.1:9002")]
 
 
-def test_forced_state_overrides_everything_else(office: Office) -> None:
+def test_forced_state_overrides_everything_else(office: AdminHarness) -> None:
     one, two = "127.0.0.1:9001", "127.0.0.1:9002"
-    sources = Sources(
+    sources = SnapshotInputs(
         office.instance.config,
         office.instance.store.registry,
-        verdicts={"app": {one: Health.UNHEALTHY, two: Health.HEALTHY}},
+        health={"app": {one: Health.UNHEALTHY, two: Health.HEALTHY}},
         ejections={"app": {one: Ejection(0.0, 9e9, 1, "status", 0)}},
     )
-    overrides = Overrides(lambda: None)
-    composer = Composer("a", "lb-00000000")
+    overrides = BackendOverrides(lambda: None)
+    composer = SnapshotBuilder("a", "lb-00000000")
 
     def change() -> tuple[dict[str, State], dict[str, Health], dict[str, Ejection]]:
-        made = Assembly().load(composer.compose(overrides.over(sources), 1))
+        made = SnapshotAssembler().load(composer.build(overrides.apply_to(sources), 1))
         assert made.upstreams is not None
-        assert made.verdicts is not None
+        assert made.health is not None
         states = {each.key: each.state for each in made.upstreams["app"]}
-        return states, made.verdicts["app"], (made.ejections or {}).get("app", {})
+        return states, made.health["app"], (made.ejections or {}).get("app", {})
 
     before = change()
     overrides.force("app", one, "up", "")
     overrides.force("app", two, "down", "")
-    states, verdicts, ejections = change()
+    states, statuses, ejections = change()
     assert states == {one: State.ACTIVE, two: State.DISABLED}
-    assert verdicts[one] is Health.HEALTHY
+    assert statuses[one] is Health.HEALTHY
     assert ejections == {}
-    after = Overrides(lambda: None)
-    after.restore(overrides.to_plain())
+    after = BackendOverrides(lambda: None)
+    after.restore(overrides.to_dict())
     assert after.forced == overrides.forced
     overrides.force("app", one, "auto", "")
     overrides.force("app", two, "auto", "")
     assert change() == before
-    assert overrides.over(sources) is sources
+    assert overrides.apply_to(sources) is sources

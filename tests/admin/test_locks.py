@@ -9,17 +9,17 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from admin_harness import Answer, Office
+from admin_harness import AdminHarness, AdminResponse
 
-from lb.registry import By, EndLocks, TakeLock
-from lb.registry.idempotency import Answers
-from lb.registry.locks import lock_of_order
+from lb.registry import AcquireLock, Actor, EndLocks
+from lb.registry.idempotency import IdempotencyCache
+from lb.registry.locks import acme_lock_name
 
 LOCK = "/v1/locks/nightly"
 PATIENCE = 60.0
 
 
-def take(office: Office, owner: str, query: str = "", **headers: Any) -> Answer:
+def take(office: AdminHarness, owner: str, query: str = "", **headers: Any) -> AdminResponse:
     return office.ask("PUT", LOCK + query, {"owner": owner, "ttl": "30s"}, **headers)
 
 
@@ -27,7 +27,13 @@ class Waiter:
     """A client that waits for a lock in a thread; `leave` closes its connection."""
 
     def __init__(
-        self, office: Office, owner: str, wait: str = "20s", key: str = "", *, stands: bool = False
+        self,
+        office: AdminHarness,
+        owner: str,
+        wait: str = "20s",
+        key: str = "",
+        *,
+        stands: bool = False,
     ) -> None:
         self.answer: dict[str, Any] = {}
         self.status = 0
@@ -56,7 +62,7 @@ class Waiter:
         self._connection.close()
 
 
-def waiting(office: Office) -> list[str]:
+def waiting(office: AdminHarness) -> list[str]:
     lock = office.instance.store.registry.locks.get("nightly")
     return [each.owner for each in lock.waiting] if lock else []
 
@@ -70,9 +76,9 @@ def until(condition: Any) -> None:
     raise AssertionError("it never came to that")
 
 
-def test_acme_lock_cannot_be_acquired_through_the_api(office: Office) -> None:
+def test_acme_lock_cannot_be_acquired_through_the_api(office: AdminHarness) -> None:
     """Its holder could block certificate renewal on all members. Operators may still break it."""
-    path = f"/v1/locks/{lock_of_order('shop.example')}"
+    path = f"/v1/locks/{acme_lock_name('shop.example')}"
     for asked in (
         office.ask("PUT", path, {"owner": "me", "ttl": "24h"}),
         office.ask("PUT", path, {"token": 7}),
@@ -83,7 +89,7 @@ def test_acme_lock_cannot_be_acquired_through_the_api(office: Office) -> None:
     assert office.ask("PUT", "/v1/locks/acme-nightly", {"owner": "me"}).status == 201
 
 
-def test_lock_is_acquired_shown_renewed_and_released(office: Office) -> None:
+def test_lock_is_acquired_shown_renewed_and_released(office: AdminHarness) -> None:
     taken = take(office, "backup on db1")
     assert taken.status == 201
     token = taken.plain["token"]
@@ -93,13 +99,13 @@ def test_lock_is_acquired_shown_renewed_and_released(office: Office) -> None:
 
     renewed = office.ask("PUT", LOCK, {"token": float(token)})  # Lua sends numbers as floats.
     assert (renewed.status, renewed.plain["token"]) == (200, token)
-    assert ("renew-lock", "nightly", token) in office.instance.group.called
+    assert ("renew-lock", "nightly", token) in office.instance.cluster.called
 
     assert office.ask("DELETE", f"{LOCK}?token={token}").status == 200
     assert office.get(LOCK).code == "not-found"
 
 
-def test_second_caller_learns_the_lock_holder(office: Office) -> None:
+def test_second_caller_learns_the_lock_holder(office: AdminHarness) -> None:
     token = take(office, "one").plain["token"]
 
     answer = take(office, "two")
@@ -109,7 +115,7 @@ def test_second_caller_learns_the_lock_holder(office: Office) -> None:
     assert answer.plain["holder"]["token"] == token
 
 
-def test_an_old_token_neither_renews_nor_releases(office: Office) -> None:
+def test_an_old_token_neither_renews_nor_releases(office: AdminHarness) -> None:
     old = take(office, "one").plain["token"]
     assert office.ask("POST", LOCK + "/break").status == 200
     take(office, "two")
@@ -121,7 +127,7 @@ def test_an_old_token_neither_renews_nor_releases(office: Office) -> None:
     assert office.get(LOCK).plain["owner"] == "two"
 
 
-def test_waiters_are_served_in_order(office: Office) -> None:
+def test_waiters_are_served_in_order(office: AdminHarness) -> None:
     token = take(office, "first").plain["token"]
     waiters = [Waiter(office, "second"), Waiter(office, "third")]
     for name, waiter in zip(("second", "third"), waiters, strict=True):
@@ -130,12 +136,12 @@ def test_waiters_are_served_in_order(office: Office) -> None:
         assert (waiter.status, answer["owner"]) == (201, name)
         assert answer["token"] > token
         token = answer["token"]
-        assert ("renew-lock", "nightly", token) in office.instance.group.called, (
+        assert ("renew-lock", "nightly", token) in office.instance.cluster.called, (
             "asked after the wait"
         )
 
 
-def test_disconnected_waiter_leaves_the_queue(office: Office) -> None:
+def test_disconnected_waiter_leaves_the_queue(office: AdminHarness) -> None:
     token = take(office, "first").plain["token"]
     gone, stays = Waiter(office, "gone"), Waiter(office, "stays")
 
@@ -147,7 +153,7 @@ def test_disconnected_waiter_leaves_the_queue(office: Office) -> None:
 
 
 def test_retried_request_survives_the_close_of_its_first_connection(
-    office: Office,
+    office: AdminHarness,
 ) -> None:
     """The client reconnects before the server notices the lost connection."""
     token = take(office, "first").plain["token"]
@@ -162,11 +168,11 @@ def test_retried_request_survives_the_close_of_its_first_connection(
     assert office.get(LOCK).plain["token"] == again.answer["token"]
 
 
-async def waits_of(office: Office) -> int:
-    return sum(len(waits) for waits in office.admin._locks._waits.values())
+async def waits_of(office: AdminHarness) -> int:
+    return sum(len(waits) for waits in office.admin._locks._waiters.values())
 
 
-def test_wait_times_out(office: Office) -> None:
+def test_wait_times_out(office: AdminHarness) -> None:
     take(office, "first")
 
     answer = take(office, "second", "?wait=50ms")
@@ -176,12 +182,12 @@ def test_wait_times_out(office: Office) -> None:
     assert waiting(office) == []
 
 
-def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(office: Office) -> None:
+def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(office: AdminHarness) -> None:
     """The machine may have been paused while the lock was granted and then lost."""
     token = take(office, "first").plain["token"]
     waiter = Waiter(office, "second", "10s")
     request = office.instance.store.registry.locks["nightly"].waiting[0].request
-    renew = office.instance.group.renew_lock
+    renew = office.instance.cluster.renew_lock
 
     missed: list[int] = []
 
@@ -190,7 +196,7 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(office: Off
         await office.instance.store.propose(EndLocks(ends=(("nightly", request),), at=1.0))
         await renew(name, held)
 
-    office.instance.group.renew_lock = ends_first  # type: ignore[assignment]
+    office.instance.cluster.renew_lock = ends_first  # type: ignore[assignment]
     office.ask("DELETE", f"{LOCK}?token={token}")
 
     answer = waiter.wait()
@@ -198,30 +204,30 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(office: Off
     assert answer["token"] == office.get(LOCK).plain["token"] > missed[0]
 
 
-def test_queued_client_retrying_without_a_wait_is_rejected(office: Office) -> None:
+def test_queued_client_retrying_without_a_wait_is_rejected(office: AdminHarness) -> None:
     for owner in ("first", "second"):
-        taken = TakeLock(
+        taken = AcquireLock(
             lock="nightly",
             owner=owner,
             ttl=30.0,
             wait=60.0,
-            by=By(member="a"),
+            by=Actor(member="a"),
             at=1.0,
             idempotency_key=owner,
         )
         assert office.propose(taken).refusal is None
     store = office.instance.memory_store
     # As if many later writes had evicted the cached reply.
-    store.registry = replace(store.registry, answers=Answers())
+    store.registry = replace(store.registry, answers=IdempotencyCache())
 
     assert take(office, "second", Idempotency_Key="second").code == "lock-held"
 
 
-def test_repeated_request_reflects_the_current_lock_state(office: Office) -> None:
+def test_repeated_request_reflects_the_current_lock_state(office: AdminHarness) -> None:
     first = take(office, "one", Idempotency_Key="k")
     again = take(office, "one", Idempotency_Key="k")
     assert (again.status, again.plain["token"]) == (201, first.plain["token"])
-    assert ("renew-lock", "nightly", first.plain["token"]) in office.instance.group.called
+    assert ("renew-lock", "nightly", first.plain["token"]) in office.instance.cluster.called
 
     office.ask("DELETE", f"{LOCK}?token={first.plain['token']}")
 
@@ -243,7 +249,7 @@ def test_repeated_request_reflects_the_current_lock_state(office: Office) -> Non
     ],
 )
 def test_invalid_lock_request_is_rejected(
-    office: Office, path: str, body: dict[str, Any], says: str
+    office: AdminHarness, path: str, body: dict[str, Any], says: str
 ) -> None:
     answer = office.ask("PUT", path, body)
 
@@ -252,7 +258,7 @@ def test_invalid_lock_request_is_rejected(
     assert office.instance.store.registry.locks == {}
 
 
-def test_release_requires_the_fencing_token(office: Office) -> None:
+def test_release_requires_the_fencing_token(office: AdminHarness) -> None:
     take(office, "one")
 
     assert office.ask("DELETE", LOCK).code == "bad-request"

@@ -6,18 +6,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, Office
+from admin_harness import APP, FIRST, AdminHarness
 
 from lb import __version__
-from lb.admin import member_views as other_members
-from lb.admin import reads
+from lb.admin import member_views, reads
 from lb.admin.member_views import MemberApi, config_hash
 from lb.admin.problems import ApiProblem
 from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load
 from lb.model import Health
 from lb.registry import Command, Registry, RemoveUpstream, Reply
-from lb.telemetry.metrics import Reading
+from lb.telemetry.metrics import MetricsSnapshot
 
 
 class FailingStore:
@@ -38,23 +37,23 @@ class FailingStore:
 
 
 @pytest.mark.parametrize("path", ["/v1/upstreams", APP, FIRST])
-def test_a_consistent_read_is_confirmed_first(office: Office, path: str) -> None:
+def test_a_consistent_read_is_confirmed_first(office: AdminHarness, path: str) -> None:
     assert office.get(path).status == 200
-    assert office.instance.group.called == []
+    assert office.instance.cluster.called == []
 
     assert office.get(f"{path}?consistent=true").status == 200
-    assert office.instance.group.called == [("confirm",)]
+    assert office.instance.cluster.called == [("confirm",)]
 
-    office.instance.group.error = NoQuorum("nobody leads")
+    office.instance.cluster.error = NoQuorum("nobody leads")
     answer = office.get(f"{path}?consistent=true")
     assert (answer.status, answer.code) == (503, "no-quorum")
     assert answer.headers["Retry-After"] == "1"
     assert office.get(path).status == 200, "what is known is shown without a quorum"
 
 
-def test_consistent_read_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "CONFIRM_SECONDS_MAX", 0.05)
-    office.instance.group.hangs = True
+def test_consistent_read_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reads, "CONFIRM_TIMEOUT_S", 0.05)
+    office.instance.cluster.hangs = True
 
     assert office.get(f"{APP}?consistent=true").code == "no-quorum"
 
@@ -63,13 +62,13 @@ def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
     return {"health": health, "usable": True, "reason": "", "in_flight": in_flight}
 
 
-def test_cluster_view_shows_each_member(office: Office) -> None:
-    group = office.instance.group
+def test_cluster_view_shows_each_member(office: AdminHarness) -> None:
+    group = office.instance.cluster
     for name in ("b", "c", "d"):
-        group.joined(name, live=name != "d")
+        group.add_fake_member(name, live=name != "d")
     said = {"revision": 1, "backends": {"127.0.0.1:9001": seen("unhealthy", 3)}}
     group.said["view"] = {"b": said, "c": {"error": "it is slow"}}
-    office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
+    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
 
     members = office.get(f"{APP}?view=cluster").plain["members"]
 
@@ -83,9 +82,9 @@ def test_cluster_view_shows_each_member(office: Office) -> None:
     assert "error" in members["d"], "unreachable members are listed too"
 
 
-def test_cluster_view_covers_one_backend_or_all_upstreams(office: Office) -> None:
-    group = office.instance.group
-    group.joined("b")
+def test_cluster_view_covers_one_backend_or_all_upstreams(office: AdminHarness) -> None:
+    group = office.instance.cluster
+    group.add_fake_member("b")
     one = {"127.0.0.1:9001": seen("unhealthy", 3)}
     group.said["view"] = {"b": {"revision": 1, "backends": one}}
 
@@ -103,50 +102,55 @@ def test_cluster_view_covers_one_backend_or_all_upstreams(office: Office) -> Non
     assert images["members"]["a"]["backends"] == {"one": seen("unchecked")}
 
 
-def test_unknown_view_is_rejected(office: Office) -> None:
+def test_unknown_view_is_rejected(office: AdminHarness) -> None:
     assert office.get(f"{APP}?view=all").code == "bad-request"
 
 
 # --- Calls between members --------------------------------------------------------------------
 
 
-def test_member_reports_its_view_of_the_backends(office: Office) -> None:
+def test_member_reports_its_view_of_the_backends(office: AdminHarness) -> None:
     views = MemberApi(office.instance)
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     meters = office.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
 
-    shown = office.run(views.view(None, {"upstream": "app"}))
-    everything = office.run(views.view(None, {"upstream": ""}))
+    shown = office.run(views.get_view(None, {"upstream": "app"}))
+    everything = office.run(views.get_view(None, {"upstream": ""}))
 
     assert shown["revision"] == 2
     assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
     assert everything["upstreams"]["app"] == shown["backends"]
-    assert office.run(views.view(None, {"upstream": "nope"})) == {"revision": 2, "backends": {}}
-    assert Reading([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
+    assert office.run(views.get_view(None, {"upstream": "nope"})) == {"revision": 2, "backends": {}}
+    assert (
+        MetricsSnapshot([office.instance.memory]).total("lb_backend_requests_in_flight", **labels)
+        == 4
+    )
 
 
-def test_member_reports_whether_its_workers_applied_a_revision(office: Office) -> None:
+def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarness) -> None:
     views = MemberApi(office.instance)
 
-    assert office.run(views.routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
-    assert office.run(views.routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
+    assert office.run(views.wait_routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
+    assert office.run(views.wait_routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
 
 
 @pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
-def test_invalid_call_from_a_member_gets_an_error(office: Office, params: dict[str, Any]) -> None:
+def test_invalid_call_from_a_member_gets_an_error(
+    office: AdminHarness, params: dict[str, Any]
+) -> None:
     views = MemberApi(office.instance)
 
     with pytest.raises(ApiProblem):
-        office.run(views.routed(None, params))
+        office.run(views.wait_routed(None, params))
     with pytest.raises(ApiProblem):
-        office.run(views.view(None, params))
+        office.run(views.get_view(None, params))
 
 
-def test_member_reports_what_it_runs(office: Office) -> None:
+def test_member_reports_what_it_runs(office: AdminHarness) -> None:
     views = MemberApi(office.instance)
 
-    shown = office.run(views.standing(None, {}))
+    shown = office.run(views.get_status(None, {}))
 
     assert shown["version"] == __version__
     assert shown["uptime_s"] >= 0
@@ -155,7 +159,7 @@ def test_member_reports_what_it_runs(office: Office) -> None:
     assert {"routed", "view", "standing"} <= set(views.methods())
 
 
-def test_config_hash_ignores_per_instance_settings(office: Office) -> None:
+def test_config_hash_ignores_per_instance_settings(office: AdminHarness) -> None:
     def named(text: str) -> str:
         office.instance.path.write_text(text)
         return config_hash(load(str(office.instance.path), {}).config)
@@ -185,10 +189,10 @@ def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
 # --- Writes -----------------------------------------------------------------------------------
 
 
-def test_write_that_waits_for_all_lists_lagging_members(office: Office) -> None:
-    group = office.instance.group
+def test_write_that_waits_for_all_lists_lagging_members(office: AdminHarness) -> None:
+    group = office.instance.cluster
     for name in ("b", "c", "d", "e"):
-        group.joined(name)
+        group.add_fake_member(name)
     group.said["routed"] = {
         "b": {"routed": True},
         "c": {"routed": False},
@@ -199,20 +203,20 @@ def test_write_that_waits_for_all_lists_lagging_members(office: Office) -> None:
 
     [(method, params)] = group.called
     assert (method, params["revision"]) == ("routed", 3)
-    assert params["seconds"] <= other_members.WAIT_ALL_SECONDS_MAX
+    assert params["seconds"] <= member_views.WAIT_ALL_TIMEOUT_S
     assert (plain["behind"], plain["unreachable"]) == (["c"], ["d", "e"])
     office.instance.routes_by_newest = False
     assert office.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
 
 
-def test_write_without_a_wait_queries_no_member(office: Office) -> None:
+def test_write_without_a_wait_queries_no_member(office: AdminHarness) -> None:
     plain = office.ask("PATCH", FIRST, {"weight": 2}).plain
 
     assert "behind" not in plain
-    assert office.instance.group.called == []
+    assert office.instance.cluster.called == []
 
 
-def test_every_write_has_an_idempotency_key(office: Office) -> None:
+def test_every_write_has_an_idempotency_key(office: AdminHarness) -> None:
     office.ask("PATCH", FIRST, {"weight": 2})
     office.ask("PATCH", FIRST, {"weight": 3})
     office.ask("PATCH", FIRST, {"weight": 4}, Idempotency_Key="mine")
@@ -226,7 +230,7 @@ def test_every_write_has_an_idempotency_key(office: Office) -> None:
 
 
 @pytest.mark.parametrize("own", [None, "mine"])
-def test_unknown_outcome_returns_the_key_for_a_retry(office: Office, own: str | None) -> None:
+def test_unknown_outcome_returns_the_key_for_a_retry(office: AdminHarness, own: str | None) -> None:
     error = UnknownOutcome("the request was sent, but no reply arrived")
     office.instance.store = FailingStore(office.instance.store.registry, error)
     headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
@@ -238,7 +242,7 @@ def test_unknown_outcome_returns_the_key_for_a_retry(office: Office, own: str | 
     assert key == own if own else len(key) >= 16
 
 
-def test_missing_quorum_is_reported(office: Office) -> None:
+def test_missing_quorum_is_reported(office: AdminHarness) -> None:
     office.instance.store = FailingStore(office.instance.store.registry, NoQuorum("nobody leads"))
 
     answer = office.ask("DELETE", FIRST)
@@ -250,7 +254,7 @@ def test_missing_quorum_is_reported(office: Office) -> None:
 # --- Leases -----------------------------------------------------------------------------------
 
 
-def test_a_backend_may_be_leased(office: Office) -> None:
+def test_a_backend_may_be_leased(office: AdminHarness) -> None:
     leased = f"{APP}/backends/127.0.0.1:9009"
 
     answer = office.ask("PUT", leased, {"ttl": "15s"})
@@ -261,7 +265,7 @@ def test_a_backend_may_be_leased(office: Office) -> None:
     assert office.backend("127.0.0.1:9001")["ttl"] is None
 
 
-def test_repeated_registration_keeps_operator_changes(office: Office) -> None:
+def test_repeated_registration_keeps_operator_changes(office: AdminHarness) -> None:
     """Regression: `lb backend set --weight 0` lasted only until the container re-registered."""
     leased = f"{APP}/backends/127.0.0.1:9009"
     office.ask("PUT", leased, {"ttl": "15s", "labels": {"rack": "7"}})
@@ -276,18 +280,18 @@ def test_repeated_registration_keeps_operator_changes(office: Office) -> None:
     assert office.ask("PUT", leased, {"ttl": "15s"}).status == 201
 
 
-def test_a_lease_is_renewed_without_a_revision(office: Office) -> None:
+def test_a_lease_is_renewed_without_a_revision(office: AdminHarness) -> None:
     office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"ttl": "15s"})
 
     answer = office.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
 
     assert answer.plain == {"ttl": 15.0, "suspect": False, "expires": answer.plain["expires"]}
-    assert office.instance.group.called == [("renew", "app", "127.0.0.1:9009")]
+    assert office.instance.cluster.called == [("renew", "app", "127.0.0.1:9009")]
     assert office.instance.store.registry.revision == 3
 
 
-def test_expired_lease_must_be_registered_again(office: Office) -> None:
-    office.instance.group.error = RefusedError(
+def test_expired_lease_must_be_registered_again(office: AdminHarness) -> None:
+    office.instance.cluster.error = RefusedError(
         "not-found", "it has ended", "register the backend again"
     )
 
@@ -302,7 +306,7 @@ def test_expired_lease_must_be_registered_again(office: Office) -> None:
 # --- Upstreams that a config may still use ----------------------------------------------------
 
 
-def drop_images(office: Office) -> None:
+def drop_images(office: AdminHarness) -> None:
     """Remove the upstream `images` from this instance's config."""
     text = office.instance.path.read_text()
     before, _, _ = text.partition("[upstream.images]")
@@ -310,10 +314,10 @@ def drop_images(office: Office) -> None:
     office.ask("POST", "/v1/config/reload", {})
 
 
-def test_upstream_in_the_config_of_another_member_is_kept(office: Office) -> None:
+def test_upstream_in_the_config_of_another_member_is_kept(office: AdminHarness) -> None:
     drop_images(office)
-    office.instance.group.joined("b")
-    office.instance.group.said["standing"] = {"b": {"upstreams": ["images"]}}
+    office.instance.cluster.add_fake_member("b")
+    office.instance.cluster.said["standing"] = {"b": {"upstreams": ["images"]}}
 
     for query in ("", "?force=true"):
         answer = office.ask("DELETE", f"/v1/upstreams/images{query}")
@@ -322,11 +326,11 @@ def test_upstream_in_the_config_of_another_member_is_kept(office: Office) -> Non
         assert "b" in answer.plain["detail"]
 
 
-def test_unreachable_member_may_still_use_the_upstream(office: Office) -> None:
+def test_unreachable_member_may_still_use_the_upstream(office: AdminHarness) -> None:
     drop_images(office)
     for name in ("b", "c", "d"):
-        office.instance.group.joined(name)
-    office.instance.group.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
+        office.instance.cluster.add_fake_member(name)
+    office.instance.cluster.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
 
     refused = office.ask("DELETE", "/v1/upstreams/images")
     named = office.instance.memory_store.proposed[-1]
@@ -339,14 +343,14 @@ def test_unreachable_member_may_still_use_the_upstream(office: Office) -> None:
     assert office.get("/v1/upstreams/images").status == 404
 
 
-def test_removal_can_be_retried_by_key_whichever_members_respond(office: Office) -> None:
+def test_removal_can_be_retried_by_key_whichever_members_respond(office: AdminHarness) -> None:
     drop_images(office)
-    office.instance.group.joined("b")
-    office.instance.group.said["standing"] = {"b": {"upstreams": []}}
+    office.instance.cluster.add_fake_member("b")
+    office.instance.cluster.said["standing"] = {"b": {"upstreams": []}}
     path = "/v1/upstreams/images"
 
     first = office.ask("DELETE", path, Idempotency_Key="one")
-    office.instance.group.said.clear()
+    office.instance.cluster.said.clear()
     again = office.ask("DELETE", path, Idempotency_Key="one")
 
     assert (first.status, again.status) == (200, 200)

@@ -11,21 +11,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import Office, office_in
+from admin_harness import AdminHarness, admin_harness_in
 
-from admin import dashboard_fixture as scene
+from admin import dashboard_fixture
 from lb.admin import metrics
-from lb.admin.overview import CachedAnswer, Overview, kept_in
-from lb.admin.traffic import COLUMNS, History, Moment, Span, traffic_in
+from lb.admin.overview import CachedResponse, OverviewHandlers, cache_hit_rates
+from lb.admin.traffic import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
 from lb.model import Health
 from lb.support import tasks
-from lb.telemetry.exposition import exposition, wants_openmetrics
-from lb.telemetry.metrics import Meters, Reading, create_memory
+from lb.telemetry.exposition import render_metrics, wants_openmetrics
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
 
 
-def test_overview_has_everything_the_dashboard_needs(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
+def test_overview_has_everything_the_dashboard_needs(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
 
     told = office.get("/v1/overview").plain
 
@@ -35,7 +35,7 @@ def test_overview_has_everything_the_dashboard_needs(office: Office) -> None:
     assert [each["name"] for each in told["listeners"]] == ["web"]
     assert {each["name"]: each["to"] for each in told["routes"]}["images"] == ["images"]
     # The sample data of the browser tests matches the real response.
-    staged = scene.overview()
+    staged = dashboard_fixture.overview()
     assert staged.keys() <= told.keys()
     assert staged["upstreams"][0].keys() <= app.keys()
     assert staged["upstreams"][0]["backends"][0].keys() <= app["backends"][0].keys()
@@ -43,12 +43,12 @@ def test_overview_has_everything_the_dashboard_needs(office: Office) -> None:
         one, other = (each[part] if part == "traffic" else each[part][0] for each in (told, staged))
         assert other.keys() <= one.keys(), part
     summary = office.get("/v1/overview?view=cluster").plain["members"]["a"]
-    assert scene.instances()["members"]["lb-1"].keys() <= summary.keys()
+    assert dashboard_fixture.instances()["members"]["lb-1"].keys() <= summary.keys()
     assert summary["troubled"] == {"app/127.0.0.1:9002": "refused"}
 
 
-def test_backends_are_searchable_and_failing_ones_come_first(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY)
+def test_backends_are_searchable_and_failing_ones_come_first(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
     def keys(query: str) -> list[str]:
         plain = office.get(f"/v1/overview?{query}").plain
@@ -63,7 +63,7 @@ def test_backends_are_searchable_and_failing_ones_come_first(office: Office) -> 
     assert office.get("/v1/overview?view=all").code == "bad-request"
 
 
-def test_a_backend_that_returns_500_has_errors(office: Office) -> None:
+def test_a_backend_that_returns_500_has_errors(office: AdminHarness) -> None:
     meters, labels = office.instance.meters, {"upstream": "app", "backend": "127.0.0.1:9001"}
     for code in ("2xx", "5xx", "5xx"):
         meters.view[meters.counter("lb_backend_requests_total", **labels, code=code)] += 1
@@ -76,18 +76,18 @@ def test_a_backend_that_returns_500_has_errors(office: Office) -> None:
 
 
 def test_callers_share_a_response_until_something_changes(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = 0
-    written = Overview._written
+    written = OverviewHandlers._render_overview
 
-    def counted(self: Overview, *args: object) -> str:
+    def counted(self: OverviewHandlers, *args: object) -> str:
         nonlocal made
         made += 1
         return written(self, *args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Overview, "_written", counted)
-    for name in ("FRESH_SECONDS", "LONG_S"):
+    monkeypatch.setattr(OverviewHandlers, "_render_overview", counted)
+    for name in ("FRESH_SECONDS", "SLOW_BUILD_S"):
         monkeypatch.setattr(f"lb.admin.overview.{name}", 60.0)
 
     first = office.get("/v1/overview").body
@@ -99,21 +99,21 @@ def test_callers_share_a_response_until_something_changes(
 
 
 def test_responses_are_built_one_at_a_time_despite_changes(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If backends change each second and a response takes as long, no time would be left."""
-    begun, go_on = threading.Semaphore(0), threading.Event()
+    begun, resume = threading.Semaphore(0), threading.Event()
     at_once: list[int] = []
-    written = Overview._written
+    written = OverviewHandlers._render_overview
 
-    def slow(self: Overview, *args: Any) -> str:
+    def slow(self: OverviewHandlers, *args: Any) -> str:
         at_once.append(0)
         begun.release()
-        go_on.wait(60)
+        resume.wait(60)
         at_once.pop()
         return written(self, *args)
 
-    monkeypatch.setattr(Overview, "_written", slow)
+    monkeypatch.setattr(OverviewHandlers, "_render_overview", slow)
     with ThreadPoolExecutor(8) as pool:
         answers = [pool.submit(office.get, "/v1/overview")]
         assert begun.acquire(timeout=60)
@@ -122,28 +122,28 @@ def test_responses_are_built_one_at_a_time_despite_changes(
             answers.append(pool.submit(office.get, "/v1/overview"))
         office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": 9})
         assert len(at_once) == 1
-        go_on.set()
+        resume.set()
         told = [each.result().plain["upstreams"][0]["backends"][0]["weight"] for each in answers]
 
     assert told == [9] * 5
 
 
 def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
-    def made(took: float) -> CachedAnswer:
-        answer = CachedAnswer()
-        answer.made = Future()  # type: ignore[assignment]
-        assert answer.serves(1.0, "new"), "it will have that"
-        answer.begins(1.0, "old")
-        assert (answer.serves(1.0, "old"), answer.serves(1.0, "new")) == (True, False)
-        answer.made.set_result("")
-        answer.took = took
+    def made(took: float) -> CachedResponse:
+        answer = CachedResponse()
+        answer.task = Future()  # type: ignore[assignment]
+        assert answer.is_fresh(1.0, "new"), "it will have that"
+        answer.mark_started(1.0, "old")
+        assert (answer.is_fresh(1.0, "old"), answer.is_fresh(1.0, "new")) == (True, False)
+        answer.task.set_result("")
+        answer.build_s = took
         return answer
 
     short, long = made(0.01), made(1.0)
-    assert not short.serves(1.02, "new")
-    assert long.serves(2.9, "new")
-    assert not long.serves(3.1, "new")
-    assert long.serves(20.0, "old")
+    assert not short.is_fresh(1.02, "new")
+    assert long.is_fresh(2.9, "new")
+    assert not long.is_fresh(3.1, "new")
+    assert long.is_fresh(20.0, "old")
 
 
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
@@ -158,7 +158,7 @@ LONG = {  # The steps that take a second with thousands of upstreams.
 
 @pytest.mark.parametrize("asked", LONG)
 def test_slow_steps_run_off_the_event_loop(
-    trusted: Office, monkeypatch: pytest.MonkeyPatch, asked: str
+    trusted: AdminHarness, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     """The loop must keep handling leases and cluster heartbeats."""
     kept = trusted.get("/v1/cluster/backup").plain
@@ -178,61 +178,61 @@ def test_slow_steps_run_off_the_event_loop(
 
 
 def test_concurrent_scrapes_share_a_response(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`admin.probe_address` is unauthenticated, and a response can take a second to build."""
-    come, go_on = threading.Semaphore(0), threading.Event()
+    come, resume = threading.Semaphore(0), threading.Event()
     texts: list[tuple[bytes, str]] = []
 
     def slow(*args: Any) -> Any:
-        go_on.wait(60)
-        texts.append(exposition(*args))
+        resume.wait(60)
+        texts.append(render_metrics(*args))
         return texts[-1]
 
     def asked(accept: str) -> bool:
         come.release()
         return wants_openmetrics(accept)
 
-    monkeypatch.setattr(metrics, "exposition", slow)
+    monkeypatch.setattr(metrics, "render_metrics", slow)
     monkeypatch.setattr(metrics, "wants_openmetrics", asked)
     with ThreadPoolExecutor(5) as pool:
         answers = [pool.submit(office.get, "/metrics") for _ in range(5)]
         assert all(come.acquire(timeout=60) for _ in answers)
-        go_on.set()
+        resume.set()
         assert {each.result().body for each in answers} == {texts[0][0]}
 
     assert len(texts) == 1
 
 
-def test_history_starts_with_its_first_second(office: Office) -> None:
-    history, reading = History(office.instance), office.instance.reading()
-    history.turn(reading)
+def test_history_starts_with_its_first_second(office: AdminHarness) -> None:
+    history, reading = TrafficHistory(office.instance), office.instance.read_counters()
+    history.take_sample(reading)
     assert history.newest is not None
-    soon = Moment(history.newest.at + 1.0, reading)
+    soon = CounterSample(history.newest.at + 1.0, reading)
 
-    assert len(history.to_plain(soon)["points"]) == 1, "what has begun"
+    assert len(history.to_dict(soon)["points"]) == 1, "what has begun"
     for _ in range(3):
-        history.turn(reading)
-    assert len(history.to_plain(soon)["points"]) == 3
+        history.take_sample(reading)
+    assert len(history.to_dict(soon)["points"]) == 3
 
 
 def test_rates_are_differences_between_two_readings() -> None:
     memory = create_memory()
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     ok, bad = (meters.counter("lb_requests_total", **labels, code=code) for code in ("200", "502"))
     took = meters.histogram("lb_request_duration_seconds", route="", upstream="app")
     streams = meters.counter("lb_http2_streams_total", listener="web")
     meters.view[ok] += 1000
-    reading = Reading([memory])
-    before = Moment(100.0, reading.anew())
+    reading = MetricsSnapshot([memory])
+    before = CounterSample(100.0, reading.new_snapshot())
     meters.view[ok] += 40
     meters.view[bad] += 10
     meters.view[streams] += 30
     meters.observe(took, 0.02)
 
-    span = Span(before, Moment(110.0, reading.anew()))
-    traffic = {**traffic_in(span), **span.latency()}
+    span = SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))
+    traffic = {**traffic_rates(span), **span.latency()}
     os.close(memory)
 
     assert {name: traffic[name] for name in ("2xx", "4xx", "5xx", "http2")} == {
@@ -246,8 +246,8 @@ def test_rates_are_differences_between_two_readings() -> None:
 
 def test_cache_statistics_are_counted_by_route() -> None:
     memory = create_memory()
-    meters, reading = Meters(memory), Reading([memory])
-    before = Moment(100.0, reading.anew())
+    meters, reading = MetricsWriter(memory), MetricsSnapshot([memory])
+    before = CounterSample(100.0, reading.new_snapshot())
     for result, count in {
         "hit": 20,
         "collapsed": 5,
@@ -258,16 +258,18 @@ def test_cache_statistics_are_counted_by_route() -> None:
         slot = meters.counter("lb_cache_requests_total", route="shop", result=result)
         meters.view[slot] += count
 
-    assert kept_in(Span(before, Moment(110.0, reading.anew()))) == {"shop": 3.0}
+    assert cache_hit_rates(
+        SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))
+    ) == {"shop": 3.0}
     os.close(memory)
 
 
-def test_history_holds_only_the_last_hour(office: Office) -> None:
-    history = History(office.instance)
+def test_history_holds_only_the_last_hour(office: AdminHarness) -> None:
+    history = TrafficHistory(office.instance)
     for _ in range(400):
-        history.turn(office.instance.reading())
+        history.take_sample(office.instance.read_counters())
 
-    plain = history.to_plain(Moment(0.0, office.instance.reading()))
+    plain = history.to_dict(CounterSample(0.0, office.instance.read_counters()))
 
     assert len(plain["points"]) == 360
     assert len(plain["points"][0]) == len(COLUMNS)
@@ -280,14 +282,14 @@ def test_one_exception_does_not_stop_the_history(
     again = threading.Event()
     turns = 0
 
-    def turn(_: History, reading: Reading) -> None:
+    def turn(_: TrafficHistory, reading: MetricsSnapshot) -> None:
         nonlocal turns
         turns += 1
         if turns == 1:
             raise ValueError("a worker's counters make no sense")
         again.set()
 
-    monkeypatch.setattr(History, "turn", turn)
-    monkeypatch.setattr(tasks, "AGAIN_SECONDS", 0.01)
-    with office_in(tmp_path):
+    monkeypatch.setattr(TrafficHistory, "take_sample", turn)
+    monkeypatch.setattr(tasks, "RESTART_DELAY_S", 0.01)
+    with admin_harness_in(tmp_path):
         assert again.wait(60)

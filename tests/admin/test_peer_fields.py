@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
-from lb.admin.peer_fields import Plain, for_peers, from_peer
+from lb.admin.peer_fields import Plain, from_peer_fields, with_peer_fields
 
 
 @pytest.mark.parametrize(
@@ -45,13 +45,13 @@ async def test_fields_are_translated_both_ways(method: str, public: Plain, sent:
     async def handler(_: object, __: Plain) -> Plain:
         return public
 
-    assert await for_peers(method, handler)(None, {}) == sent
-    assert from_peer(method, sent) == public
+    assert await with_peer_fields(method, handler)(None, {}) == sent
+    assert from_peer_fields(method, sent) == public
 
 
-def test_api_shows_public_names_for_another_member(office: Office) -> None:
-    office.instance.group.joined("b")
-    office.instance.group.said = {"summary": {"b": {"unready": "stopping"}}}
+def test_api_shows_public_names_for_another_member(office: AdminHarness) -> None:
+    office.instance.cluster.add_fake_member("b")
+    office.instance.cluster.said = {"summary": {"b": {"unready": "stopping"}}}
 
     members = office.get("/v1/overview?view=cluster").plain["members"]
 

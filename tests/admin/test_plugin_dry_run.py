@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lb.admin.plugin_dry_run import trial
+from lb.admin.plugin_dry_run import run_request_hooks
 from lb.config.load import load
-from lb.ipc.worker_config import plan
+from lb.ipc.worker_config import build_worker_config
 
 CONFIG = """
 [listener.web]
@@ -23,7 +23,7 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text(CONFIG)
     config = load(str(path), {}).config
-    plans = plan(config, "a", "lb-1")
+    plans = build_worker_config(config, "a", "lb-1")
     uses = (*plans.listeners[0].plugins, *plans.routes[0].plugins)
     question: dict[str, Any] = {
         "uses": [(use.plugin, use.place, use.settings) for use in uses],
@@ -32,9 +32,9 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
         | dict.fromkeys(("listener", "route", "upstream"), ""),
     }
 
-    said = {each["name"]: each["says"] for each in trial(question)}
+    said = {each["name"]: each["says"] for each in run_request_hooks(question)}
     question["request"]["client"] = "10.1.1.1"
-    refused = list(trial(question))[-1]
+    refused = list(run_request_hooks(question))[-1]
 
     assert said == {
         "forward_auth": "not evaluated, because it may call an external service",

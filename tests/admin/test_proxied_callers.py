@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import Office, office_in
+from admin_harness import AdminHarness, admin_harness_in
 
 from admin.conftest import bearer, tokens, with_admin
 
 
 @pytest.mark.parametrize("unix", [False, True])
 def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: bool) -> None:
-    with office_in(tmp_path, unix=unix) as office:
+    with admin_harness_in(tmp_path, unix=unix) as office:
         assert office.get("/v1/status").status == 200
         for field in (
             "Via",
@@ -43,7 +43,7 @@ def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: boo
 
 
 def test_proxied_request_with_a_token_is_accepted(tmp_path: Path) -> None:
-    with Office(tmp_path, unix=True) as office:
+    with AdminHarness(tmp_path, unix=True) as office:
         office.instance.config = with_admin(office.instance.config, tokens=tokens())
         shown = bearer("read")
         assert office.get("/v1/status", Via="1.1 somebody", **shown).status == 200

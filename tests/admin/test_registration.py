@@ -7,24 +7,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
-from admin.conftest import bearer, guarded, with_admin
+from admin.conftest import admin_with_tokens, bearer, with_admin
 
 BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
 MINE = bearer("register")
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[Office]:
-    with guarded(tmp_path) as office:
+def office(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_with_tokens(tmp_path) as office:
         yield office
 
 
 @pytest.mark.parametrize(
     "ttl", ["0s", "0ms", "0m", "0h", "0.0s", "00s", "0", 0, 0.0, -0.0, None, False, "", []]
 )
-def test_zero_ttl_is_rejected_in_every_spelling(office: Office, ttl: object) -> None:
+def test_zero_ttl_is_rejected_in_every_spelling(office: AdminHarness, ttl: object) -> None:
     before = office.instance.store.registry
 
     answer = office.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
@@ -33,7 +33,7 @@ def test_zero_ttl_is_rejected_in_every_spelling(office: Office, ttl: object) -> 
     assert office.instance.store.registry is before
 
 
-def test_weight_is_limited(office: Office) -> None:
+def test_weight_is_limited(office: AdminHarness) -> None:
     config = office.instance.config
     tokens = [each.model_copy(update={"weight_max": 5}) for each in config.admin.tokens]
     office.instance.config = with_admin(config, tokens=tokens)
@@ -47,7 +47,7 @@ def test_weight_is_limited(office: Office) -> None:
 
 
 def test_address_rejection_does_not_reveal_what_a_name_resolves_to(
-    office: Office,
+    office: AdminHarness,
 ) -> None:
     near = office.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
     named = office.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
@@ -57,7 +57,7 @@ def test_address_rejection_does_not_reveal_what_a_name_resolves_to(
     assert (named.plain["routed"], named.plain["backend"]["reason"]) == (True, None)
 
 
-def test_response_has_only_the_submitted_fields_and_the_expiry(office: Office) -> None:
+def test_response_has_only_the_submitted_fields_and_the_expiry(office: AdminHarness) -> None:
     said: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
 
     put = office.ask("PUT", BACKEND, said, **MINE).plain
@@ -78,7 +78,7 @@ def test_response_has_only_the_submitted_fields_and_the_expiry(office: Office) -
     assert renewed.keys() <= {"ttl", "suspect"}
 
 
-def test_token_can_remove_its_backend_even_if_it_is_the_last(office: Office) -> None:
+def test_token_can_remove_its_backend_even_if_it_is_the_last(office: AdminHarness) -> None:
     others = dict.fromkeys(office.instance.store.registry.upstreams["app"].backends)
     office.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
     office.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import Answer, Office
+from admin_harness import AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
@@ -16,11 +16,11 @@ from lb.cli.root import lb
 CONFIG = 'serial = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
 
 
-def offer(office: Office, config: object = CONFIG, **more: Any) -> Answer:
+def offer(office: AdminHarness, config: object = CONFIG, **more: Any) -> AdminResponse:
     return office.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml", **more})
 
 
-def test_config_is_rolled_out_shown_and_rolled_back(office: Office) -> None:
+def test_config_is_rolled_out_shown_and_rolled_back(office: AdminHarness) -> None:
     answer = offer(office, confirm_within="5m")
     assert answer.status == 201
     rollout = answer.plain
@@ -39,13 +39,13 @@ def test_config_is_rolled_out_shown_and_rolled_back(office: Office) -> None:
     assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "rolled back by an operator")
 
 
-def test_per_instance_settings_are_not_rolled_out(office: Office) -> None:
+def test_per_instance_settings_are_not_rolled_out(office: AdminHarness) -> None:
     offer(office)
     text = office.instance.store.registry.rollouts[0].config
     assert text == 'serial = 2\n\n\n[listener.web]\naddress = ":8080"\n'
 
 
-def test_one_veto_rejects_the_rollout_with_a_reason(office: Office) -> None:
+def test_one_veto_rejects_the_rollout_with_a_reason(office: AdminHarness) -> None:
     office.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
     answer = offer(office)
     assert answer.code == "rollout-aborted"
@@ -53,7 +53,7 @@ def test_one_veto_rejects_the_rollout_with_a_reason(office: Office) -> None:
     assert answer.plain["rollout"]["votes"]["b"]["vote"] == "no"
 
 
-def test_concurrent_rollout_is_rejected(office: Office) -> None:
+def test_concurrent_rollout_is_rejected(office: AdminHarness) -> None:
     first = offer(office, confirm_within="5m").plain
     answer = offer(office)
     assert answer.code == "rollout-in-progress"
@@ -77,25 +77,25 @@ def test_concurrent_rollout_is_rejected(office: Office) -> None:
     ids=lambda value: str(value)[:40],
 )
 def test_invalid_rollout_request_is_rejected(
-    office: Office, body: dict[str, Any], code: str
+    office: AdminHarness, body: dict[str, Any], code: str
 ) -> None:
     assert office.ask("POST", "/v1/rollouts", body).code == code
     assert office.instance.store.registry.rollouts == ()
 
 
 @pytest.mark.parametrize("id_", ["3", "x", "0", "-1"])
-def test_unknown_rollout_is_not_found(office: Office, id_: str) -> None:
+def test_unknown_rollout_is_not_found(office: AdminHarness, id_: str) -> None:
     assert office.ask("GET", f"/v1/rollouts/{id_}").code == "not-found"
 
 
 # CLI commands
 
 
-def run(office: Office, *words: str) -> Result:
+def run(office: AdminHarness, *words: str) -> Result:
     return CliRunner().invoke(lb, ["rollout", *words], env={"LB_ADMIN": office.address})
 
 
-def test_rollout_commands_work(office: Office, tmp_path: Path) -> None:
+def test_rollout_commands_work(office: AdminHarness, tmp_path: Path) -> None:
     file = tmp_path / "new.toml"
     file.write_text(CONFIG)
     applied = run(office, "apply", "--confirm-within", "5m", str(file))
@@ -114,7 +114,7 @@ def test_rollout_commands_work(office: Office, tmp_path: Path) -> None:
     assert plain["state"] == "detached"
 
 
-def test_documented_commands_work_as_described(office: Office, tmp_path: Path) -> None:
+def test_documented_commands_work_as_described(office: AdminHarness, tmp_path: Path) -> None:
     """They run in the documented order. `reload` is tested elsewhere."""
     (tmp_path / "new.toml").write_text(CONFIG)
     page = (Path(__file__).parents[2] / "docs/how-to/config-rollouts.md").read_text()
@@ -128,7 +128,7 @@ def test_documented_commands_work_as_described(office: Office, tmp_path: Path) -
     assert ends == [(name, 0) for name in names]
 
 
-def test_apply_prints_the_member_that_vetoed(office: Office, tmp_path: Path) -> None:
+def test_apply_prints_the_member_that_vetoed(office: AdminHarness, tmp_path: Path) -> None:
     (tmp_path / "new.toml").write_text(CONFIG)
     office.instance.rollouts.no = "no such file"
     result = run(office, "apply", str(tmp_path / "new.toml"))

@@ -9,31 +9,30 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, Answer, Office
+from admin_harness import APP, FIRST, PATIENCE, AdminHarness, AdminResponse
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from admin import role_tables
 from admin.conftest import (
     TOKENS,
-    ask_head,
+    admin_with_tokens,
+    author_of,
     bearer,
-    by_of,
-    guarded,
     read_all,
+    send_headers,
     tokens,
     with_admin,
 )
-from lb.admin import connections
-from lb.admin import middleware as requests
-from lb.admin.operations import COVERS, FILES, OPERATIONS, Need, need_of
-from lb.admin.server import AdminServer, operations
+from lb.admin import connections, middleware
+from lb.admin.operations import FILES, OPERATIONS, ROLE_PERMISSIONS, Permission, required_permission
+from lb.admin.server import AdminServer, all_operations
 from lb.admin.tokens import (
     Caller,
     find_token,
 )
 from lb.config.admin import ROLES, Token
-from lb.registry import By, Fields, PutBackend
+from lb.registry import Actor, BackendFields, PutBackend
 
 LEASED = f"{APP}/backends/127.0.0.1:9100"
 DENIED = {"unauthorized", "insufficient-role"}
@@ -104,7 +103,7 @@ MAY = {
     "POST /v1/upgrade": "a",
 }
 LETTERS = {"read": "r", "register": "g", "write": "w", "admin": "a"}
-ASKED = [(row.method, row.path) for row in operations() if row.path != FILES]
+ASKED = [(row.method, row.path) for row in all_operations() if row.path != FILES]
 
 
 def may(role: str, operation: str) -> bool:
@@ -113,19 +112,21 @@ def may(role: str, operation: str) -> bool:
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[Office]:
-    with guarded(tmp_path) as opened:
+def office(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_with_tokens(tmp_path) as opened:
         yield opened
 
 
 @pytest.fixture
-def open_office(tmp_path: Path) -> Iterator[Office]:
-    with Office(tmp_path) as opened:
+def open_office(tmp_path: Path) -> Iterator[AdminHarness]:
+    with AdminHarness(tmp_path) as opened:
         yield opened
 
 
-def lease(office: Office, key: str = "127.0.0.1:9100") -> None:
-    office.propose(PutBackend(upstream="app", by=By(), at=1.0, key=key, fields=Fields(ttl=15.0)))
+def lease(office: AdminHarness, key: str = "127.0.0.1:9100") -> None:
+    office.propose(
+        PutBackend(upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(ttl=15.0))
+    )
 
 
 # --- Roles ------------------------------------------------------------------------------------
@@ -136,7 +137,7 @@ def test_documented_role_tables_are_up_to_date(page: str) -> None:
     text = (role_tables.ROOT / page).read_text()
 
     assert len(role_tables.TABLE.findall(text)) >= 2
-    assert role_tables.written_anew(text) == text, "`make docs` writes it"
+    assert role_tables.regenerate(text) == text, "`make docs` writes it"
 
 
 def test_every_operation_is_in_the_permission_table() -> None:
@@ -144,7 +145,7 @@ def test_every_operation_is_in_the_permission_table() -> None:
     assert {f"{method} {path}" for method, path in ASKED} == MAY.keys()
 
 
-def test_server_routes_exactly_the_declared_operations(office: Office) -> None:
+def test_server_routes_exactly_the_declared_operations(office: AdminHarness) -> None:
     server = AdminServer(office.instance)
     served = {
         (route.method, resource.canonical)
@@ -158,15 +159,15 @@ def test_server_routes_exactly_the_declared_operations(office: Office) -> None:
 
 @pytest.mark.parametrize(("method", "path"), ASKED)
 def test_role_permissions_match_the_table(method: str, path: str) -> None:
-    need = OPERATIONS[method, path].need
+    need = OPERATIONS[method, path].permission
 
     for role in ROLES:
-        assert (need in COVERS[role]) is may(role, f"{method} {path}")
+        assert (need in ROLE_PERMISSIONS[role]) is may(role, f"{method} {path}")
 
 
 def test_undeclared_handler_requires_the_admin_role() -> None:
-    assert need_of(concrete) is Need.ADMIN
-    assert COVERS["admin"] == frozenset(Need)
+    assert required_permission(concrete) is Permission.ADMIN
+    assert ROLE_PERMISSIONS["admin"] == frozenset(Permission)
 
 
 def concrete(path: str) -> str:
@@ -177,19 +178,19 @@ def concrete(path: str) -> str:
 
 
 @pytest.mark.parametrize(("method", "path"), ASKED)
-def test_server_enforces_the_permission_table(office: Office, method: str, path: str) -> None:
+def test_server_enforces_the_permission_table(office: AdminHarness, method: str, path: str) -> None:
     lease(office)
     config = office.instance.config
     body = {"ttl": "15s"} if method == "PUT" else {} if method in ("POST", "PATCH") else None
     allowed = {}
     for role in ROLES:
         office.instance.config = config  # An earlier reload may have applied another config.
-        status, code = ask_head(office, method, concrete(path), body, bearer(role))
+        status, code = send_headers(office, method, concrete(path), body, bearer(role))
         if path.endswith("/session"):
             code = ""  # A session request is authenticated by the token in its body.
         allowed[role] = status < 400 or code not in DENIED
     office.instance.config = config
-    status, _ = ask_head(office, method, concrete(path), body, {})
+    status, _ = send_headers(office, method, concrete(path), body, {})
 
     assert allowed == {role: may(role, f"{method} {path}") for role in ROLES}
     assert (status == 401) is (MAY[f"{method} {path}"] != "*" or path == "/v1/session")
@@ -198,7 +199,7 @@ def test_server_enforces_the_permission_table(office: Office, method: str, path:
 # --- Authentication ---------------------------------------------------------------------------
 
 
-def test_missing_token_is_401_with_a_hint(office: Office) -> None:
+def test_missing_token_is_401_with_a_hint(office: AdminHarness) -> None:
     answer = office.get("/v1/status")
 
     assert (answer.status, answer.code) == (401, "unauthorized")
@@ -210,27 +211,27 @@ def test_missing_token_is_401_with_a_hint(office: Office) -> None:
     "header",
     ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"],
 )
-def test_a_wrong_token_is_401(office: Office, header: str) -> None:
+def test_a_wrong_token_is_401(office: AdminHarness, header: str) -> None:
     answer = office.get("/v1/status", Authorization=header)
 
     assert (answer.status, answer.code) == (401, "unauthorized")
     assert TOKENS["admin"] not in answer.body.decode()
 
 
-def test_unauthenticated_callers_cannot_tell_what_exists(office: Office) -> None:
+def test_unauthenticated_callers_cannot_tell_what_exists(office: AdminHarness) -> None:
     assert office.get("/v1/nothing").status == 401
     assert office.ask("POST", "/v1/status", {}).status == 401
     assert office.get("/v1/nothing", **bearer("read")).status == 404
     assert office.ask("POST", "/v1/status", {}, **bearer("read")).status == 405
 
 
-def test_dashboard_assets_need_no_token(office: Office) -> None:
+def test_dashboard_assets_need_no_token(office: AdminHarness) -> None:
     assert office.get("/").status == 200
     assert office.get("/app.js").status == 200
     assert office.get("/no-such-file").status == 404
 
 
-def test_operation_outside_the_role_is_403(office: Office) -> None:
+def test_operation_outside_the_role_is_403(office: AdminHarness) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
 
     assert (answer.status, answer.code) == (403, "insufficient-role")
@@ -238,12 +239,12 @@ def test_operation_outside_the_role_is_403(office: Office) -> None:
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_without_tokens_local_callers_have_full_access(open_office: Office) -> None:
+def test_without_tokens_local_callers_have_full_access(open_office: AdminHarness) -> None:
     assert open_office.ask("PATCH", FIRST, {"weight": 2}).status == 200
     assert open_office.get("/v1/status", Authorization="Bearer whatever").status == 200
 
 
-def test_pending_address_change_does_not_open_the_old_listener(open_office: Office) -> None:
+def test_pending_address_change_does_not_open_the_old_listener(open_office: AdminHarness) -> None:
     """The new config has a loopback address and no tokens, but the old address is still bound."""
     open_office.instance.config = with_admin(open_office.instance.config, address="0.0.0.0:9900")
 
@@ -251,24 +252,24 @@ def test_pending_address_change_does_not_open_the_old_listener(open_office: Offi
 
 
 def test_unix_socket_has_full_access_and_is_named_by_its_token(tmp_path: Path) -> None:
-    with Office(tmp_path, unix=True) as office:
+    with AdminHarness(tmp_path, unix=True) as office:
         office.instance.config = with_admin(office.instance.config, tokens=tokens())
 
         assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
-        assert by_of(office)["token"] == ""
+        assert author_of(office)["token"] == ""
         assert office.ask("PATCH", FIRST, {"weight": 3}, **bearer("read")).status == 200
-        assert by_of(office)["token"] == "read"
+        assert author_of(office)["token"] == "read"
         stale = office.ask("PATCH", FIRST, {"weight": 4}, Authorization="Bearer old")
         assert stale.status == 200
 
 
-def test_token_name_is_recorded_in_the_change(office: Office) -> None:
+def test_token_name_is_recorded_in_the_change(office: AdminHarness) -> None:
     office.ask("PATCH", f"{FIRST}?note=why", {"weight": 2}, **bearer("write"))
 
-    assert by_of(office) == {"token": "write", "member": "a", "source": "api", "note": "why"}
+    assert author_of(office) == {"token": "write", "member": "a", "source": "api", "note": "why"}
 
 
-def test_new_tokens_apply_from_the_next_request(office: Office) -> None:
+def test_new_tokens_apply_from_the_next_request(office: AdminHarness) -> None:
     office.instance.config = with_admin(
         office.instance.config, tokens=[Token(name="new", token="another-token", role="read")]
     )
@@ -277,7 +278,7 @@ def test_new_tokens_apply_from_the_next_request(office: Office) -> None:
     assert office.get("/v1/status", Authorization="Bearer another-token").status == 200
 
 
-def test_probe_address_needs_no_token_and_exposes_little(office: Office) -> None:
+def test_probe_address_needs_no_token_and_exposes_little(office: AdminHarness) -> None:
     assert office.ask("GET", "/livez", port=office.probe_port).status == 200
     assert office.ask("GET", "/metrics", port=office.probe_port).status == 200
     assert office.ask("GET", "/v1/status", port=office.probe_port).status == 404
@@ -297,7 +298,7 @@ def test_token_is_stored_only_as_a_digest() -> None:
 # --- Register tokens --------------------------------------------------------------------------
 
 
-def test_register_token_is_limited_to_leases_in_its_upstreams(office: Office) -> None:
+def test_register_token_is_limited_to_leases_in_its_upstreams(office: AdminHarness) -> None:
     mine = bearer("register")
 
     created = office.ask("PUT", LEASED, {"ttl": "15s"}, **mine)
@@ -324,7 +325,7 @@ def test_register_token_is_limited_to_leases_in_its_upstreams(office: Office) ->
     ],
 )
 def test_register_token_is_denied_other_operations(
-    office: Office, method: str, path: str, body: object, words: str
+    office: AdminHarness, method: str, path: str, body: object, words: str
 ) -> None:
     lease(office)
     before = office.instance.store.registry
@@ -336,7 +337,7 @@ def test_register_token_is_denied_other_operations(
     assert office.instance.store.registry is before
 
 
-def test_another_spelling_of_an_address_is_the_same_backend(office: Office) -> None:
+def test_another_spelling_of_an_address_is_the_same_backend(office: AdminHarness) -> None:
     for spelling in ("127.0.0.1:09001", "127.0.0.1%3A9001"):
         path = f"{APP}/backends/{spelling}"
         answer = office.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
@@ -357,7 +358,7 @@ plain = st.recursive(
 FIELDS = ["address", "weight", "state", "ttl", "labels", "backup", "name", "backends", "method"]
 
 
-def sound(answer: Answer) -> bool:
+def sound(answer: AdminResponse) -> bool:
     """Whether a response is a success or a well-formed problem that is not an internal error."""
     if answer.status < 400:
         return True
@@ -370,7 +371,7 @@ def sound(answer: Answer) -> bool:
     body=plain | st.dictionaries(st.sampled_from(FIELDS), plain, max_size=4),
 )
 def test_any_json_gets_a_valid_response(
-    office: Office, operation: tuple[str, str], body: object
+    office: AdminHarness, operation: tuple[str, str], body: object
 ) -> None:
     method, path = operation
     assert sound(office.ask(method, concrete(path), body, **bearer("admin")))
@@ -379,7 +380,7 @@ def test_any_json_gets_a_valid_response(
 @hostile
 @given(operation=st.sampled_from(WRITES), data=st.binary(min_size=1, max_size=200))
 def test_any_bytes_get_a_valid_response(
-    office: Office, operation: tuple[str, str], data: bytes
+    office: AdminHarness, operation: tuple[str, str], data: bytes
 ) -> None:
     method, path = operation
     answer = office.ask(
@@ -390,7 +391,7 @@ def test_any_bytes_get_a_valid_response(
 
 @hostile
 @given(segment=st.text(min_size=1, max_size=60), query=printable)
-def test_any_path_gets_a_valid_response(office: Office, segment: str, query: str) -> None:
+def test_any_path_gets_a_valid_response(office: AdminHarness, segment: str, query: str) -> None:
     quoted = "".join(f"%{octet:02X}" for octet in segment.encode("utf-8", "surrogatepass"))
     query = "".join(f"%{octet:02X}" for octet in query.encode())
     for method in ("GET", "PUT", "DELETE"):
@@ -400,7 +401,7 @@ def test_any_path_gets_a_valid_response(office: Office, segment: str, query: str
 
 @hostile
 @given(header=st.binary(max_size=60))
-def test_any_authorization_is_401_or_400(office: Office, header: bytes) -> None:
+def test_any_authorization_is_401_or_400(office: AdminHarness, header: bytes) -> None:
     clean = header.translate(None, b"\r\n\0")
     with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
         sock.sendall(
@@ -411,11 +412,11 @@ def test_any_authorization_is_401_or_400(office: Office, header: bytes) -> None:
     assert status in (400, 401, 429)
 
 
-def test_a_body_that_is_too_large_is_413(office: Office) -> None:
+def test_a_body_that_is_too_large_is_413(office: AdminHarness) -> None:
     answer = office.ask(
         "PUT",
         LEASED,
-        data=b" " * (requests.BODY_BYTES_MAX + 1),
+        data=b" " * (middleware.BODY_BYTES_MAX + 1),
         Content_Type="application/json",
         **bearer("register"),
     )
@@ -423,9 +424,11 @@ def test_a_body_that_is_too_large_is_413(office: Office) -> None:
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_a_body_that_is_too_slow_is_408(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "BODY_SECONDS_MAX", 0.2)
-    monkeypatch.setattr(connections, "LINGER_SECONDS_MAX", 0.0)
+def test_a_body_that_is_too_slow_is_408(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(middleware, "BODY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (
         f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
         f"Content-Length: 100\r\nAuthorization: Bearer {TOKENS['register']}\r\n\r\n{{"
@@ -448,7 +451,7 @@ def test_a_body_that_is_too_slow_is_408(office: Office, monkeypatch: pytest.Monk
     ],
 )
 def test_forged_browser_requests_are_rejected(
-    office: Office, headers: dict[str, Any], status: int, code: str
+    office: AdminHarness, headers: dict[str, Any], status: int, code: str
 ) -> None:
     """This holds even with a valid token, because a page may have obtained a session."""
     named = {"Content_Type": "application/json", **headers, **bearer("admin")}
@@ -459,9 +462,11 @@ def test_forged_browser_requests_are_rejected(
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_unauthenticated_body_is_not_read(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_body_is_not_read(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """401 is sent first, so that a caller without a token cannot exhaust memory."""
-    monkeypatch.setattr(connections, "LINGER_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (
         f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
         "Content-Length: 1000000\r\n\r\n"
@@ -476,7 +481,7 @@ def test_unauthenticated_body_is_not_read(office: Office, monkeypatch: pytest.Mo
 
 
 def test_caller_is_identified() -> None:
-    assert Caller("admin").who == ""
-    assert Caller("admin", "ops").who == "ops"
-    assert Caller("admin", "", "CN=alice").who == "CN=alice"
-    assert Caller("admin", "ops", "CN=alice").who == "ops (CN=alice)"
+    assert Caller("admin").name == ""
+    assert Caller("admin", "ops").name == "ops"
+    assert Caller("admin", "", "CN=alice").name == "CN=alice"
+    assert Caller("admin", "ops", "CN=alice").name == "ops (CN=alice)"

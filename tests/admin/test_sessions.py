@@ -11,48 +11,48 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, PATIENCE, Answer, Office
+from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
 
 from admin.conftest import (
     TOKENS,
     Clock,
-    ask_head,
+    admin_with_tokens,
+    author_of,
     bearer,
-    by_of,
-    guarded,
+    send_headers,
     tokens,
     with_admin,
 )
-from lb.admin.events import LOOK_SECONDS
+from lb.admin.events import TICK_S
 from lb.admin.sessions import (
     COOKIE,
-    KEY,
-    KEY_IN_QUERY,
-    SESSION_SECONDS,
-    SESSIONS_OF_ONE_MAX,
-    Sessions,
+    KEY_HEADER,
+    KEY_PARAM,
+    PER_TOKEN_MAX,
+    SESSION_TTL_S,
+    SessionStore,
 )
 from lb.admin.tokens import (
     ADDRESSES_MAX,
-    TOLD_SECONDS,
-    WRONG_SECONDS,
-    WRONG_TOKENS_MAX,
-    WrongTokens,
+    INVALID_TOKENS_MAX,
+    LOCKOUT_WINDOW_S,
+    LOG_INTERVAL_S,
+    TokenLockout,
 )
 from lb.config.admin import Token
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[Office]:
-    with guarded(tmp_path) as opened:
+def office(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_with_tokens(tmp_path) as opened:
         yield opened
 
 
 # --- Token guessing ---------------------------------------------------------------------------
 
 
-def test_caller_with_many_wrong_tokens_is_locked_out(office: Office) -> None:
-    for guess in range(WRONG_TOKENS_MAX):
+def test_caller_with_many_wrong_tokens_is_locked_out(office: AdminHarness) -> None:
+    for guess in range(INVALID_TOKENS_MAX):
         assert office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status == 401
 
     refused = office.get("/v1/status", **bearer("admin"))
@@ -62,11 +62,11 @@ def test_caller_with_many_wrong_tokens_is_locked_out(office: Office) -> None:
     assert office.ask("POST", "/v1/session", {"token": TOKENS["admin"]}).status == 429
 
 
-def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: Office) -> None:
+def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: AdminHarness) -> None:
     assert office.get("/v1/status", **bearer("read")).status == 200
     said = [
         office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
-        for guess in range(WRONG_TOKENS_MAX + 1)
+        for guess in range(INVALID_TOKENS_MAX + 1)
     ]
 
     assert said[-1] == 429
@@ -78,8 +78,8 @@ def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: Office
     assert office.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
 
 
-def test_one_outdated_token_causes_no_lockout(office: Office) -> None:
-    for _ in range(WRONG_TOKENS_MAX * 2):
+def test_one_outdated_token_causes_no_lockout(office: AdminHarness) -> None:
+    for _ in range(INVALID_TOKENS_MAX * 2):
         assert office.get("/v1/status", Authorization="Bearer out-of-date").status == 401
 
     assert office.get("/v1/status", **bearer("admin")).status == 200
@@ -87,45 +87,45 @@ def test_one_outdated_token_causes_no_lockout(office: Office) -> None:
 
 def test_failed_attempts_expire() -> None:
     clock = Clock()
-    wrong = WrongTokens(clock)
-    for guess in range(WRONG_TOKENS_MAX + 5):
-        wrong.add("10.0.0.1", f"{guess}")
+    wrong = TokenLockout(clock)
+    for guess in range(INVALID_TOKENS_MAX + 5):
+        wrong.record_invalid("10.0.0.1", f"{guess}")
 
-    assert 0 < wrong.too_many("10.0.0.1") <= WRONG_SECONDS
-    assert wrong.too_many("10.0.0.2") == 0
-    clock.now += WRONG_SECONDS
-    assert wrong.too_many("10.0.0.1") == 0
-    wrong.add("10.0.0.1", "x")
-    assert wrong.too_many("10.0.0.1") == 0
+    assert 0 < wrong.lockout_remaining("10.0.0.1") <= LOCKOUT_WINDOW_S
+    assert wrong.lockout_remaining("10.0.0.2") == 0
+    clock.now += LOCKOUT_WINDOW_S
+    assert wrong.lockout_remaining("10.0.0.1") == 0
+    wrong.record_invalid("10.0.0.1", "x")
+    assert wrong.lockout_remaining("10.0.0.1") == 0
 
 
 def test_a_whole_ipv6_network_is_one_caller() -> None:
-    wrong = WrongTokens(Clock())
-    for guess in range(WRONG_TOKENS_MAX):
-        wrong.add(f"2001:db8::{guess:x}", f"{guess}")
+    wrong = TokenLockout(Clock())
+    for guess in range(INVALID_TOKENS_MAX):
+        wrong.record_invalid(f"2001:db8::{guess:x}", f"{guess}")
 
-    assert wrong.too_many("2001:db8::ffff") > 0
-    assert wrong.too_many("2001:db8:0:1::1") == 0
-    assert wrong.too_many("fe80::1%eth0") == 0
-    assert wrong.too_many("") == 0
+    assert wrong.lockout_remaining("2001:db8::ffff") > 0
+    assert wrong.lockout_remaining("2001:db8:0:1::1") == 0
+    assert wrong.lockout_remaining("fe80::1%eth0") == 0
+    assert wrong.lockout_remaining("") == 0
 
 
 def test_number_of_tracked_addresses_is_limited() -> None:
-    wrong = WrongTokens(Clock())
+    wrong = TokenLockout(Clock())
     for each in range(ADDRESSES_MAX + 10):
-        wrong.add(f"10.0.{each // 256}.{each % 256}", "x")
+        wrong.record_invalid(f"10.0.{each // 256}.{each % 256}", "x")
 
     assert len(wrong._by_address) == ADDRESSES_MAX
 
 
 def test_failed_attempts_are_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
-    wrong = WrongTokens(clock)
+    wrong = TokenLockout(clock)
     with caplog.at_level(logging.WARNING, logger="lb.admin"):
         for guess in range(50):
-            wrong.add("10.0.0.1", f"secret-{guess}")
-        clock.now += TOLD_SECONDS
-        wrong.add("10.0.0.2", "secret")
+            wrong.record_invalid("10.0.0.1", f"secret-{guess}")
+        clock.now += LOG_INTERVAL_S
+        wrong.record_invalid("10.0.0.2", "secret")
 
     assert len(caplog.messages) == 2
     assert "50 invalid tokens" in caplog.messages[1]
@@ -136,35 +136,35 @@ def test_failed_attempts_are_logged_once_a_minute(caplog: pytest.LogCaptureFixtu
 # --- Sessions ---------------------------------------------------------------------------------
 
 
-def cookie_of(answer: Answer) -> str:
+def cookie_of(answer: AdminResponse) -> str:
     found = str(answer.headers["Set-Cookie"]).partition(";")[0]
     assert found.startswith(f"{COOKIE}_")
     return found
 
 
-def sign_in(office: Office, role: str) -> dict[str, Any]:
+def sign_in(office: AdminHarness, role: str) -> dict[str, Any]:
     """Return the headers that the dashboard sends after signing in."""
     answer = office.ask("POST", "/v1/session", {"token": TOKENS[role]})
-    return {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
+    return {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
 
 
-def test_browser_exchanges_its_token_for_a_cookie(office: Office) -> None:
+def test_browser_exchanges_its_token_for_a_cookie(office: AdminHarness) -> None:
     answer = office.ask("POST", "/v1/session", {"token": TOKENS["write"]})
-    session = {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
+    session = {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
     attributes = {each.strip() for each in answer.headers["Set-Cookie"].split(";")[1:]}
 
-    who = {"name": "write", "role": "write", "ttl": int(SESSION_SECONDS)}
-    assert answer.plain == {**who, "key": session[KEY]}
+    who = {"name": "write", "role": "write", "ttl": int(SESSION_TTL_S)}
+    assert answer.plain == {**who, "key": session[KEY_HEADER]}
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= attributes
     assert "Secure" not in attributes  # This listener has no TLS.
     assert TOKENS["write"] not in str(answer.headers)
     assert office.get("/v1/status", **session).status == 200
     assert office.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
-    assert by_of(office)["token"] == "write"
+    assert author_of(office)["token"] == "write"
     assert office.ask("POST", "/v1/stop", {}, **session).status == 403
 
 
-def test_instances_on_one_host_have_a_cookie_each(office: Office) -> None:
+def test_instances_on_one_host_have_a_cookie_each(office: AdminHarness) -> None:
     """Cookies ignore the port, so signing in to one instance used to sign out of the others."""
     token, session = {"token": TOKENS["write"]}, sign_in(office, "write")
     other = cookie_of(office.ask("POST", "/v1/session", token, Host="127.0.0.1:1"))
@@ -176,13 +176,13 @@ def test_instances_on_one_host_have_a_cookie_each(office: Office) -> None:
     assert office.get("/v1/status", **both).status == 200
 
 
-def test_sign_in_body_size_is_limited(office: Office) -> None:
+def test_sign_in_body_size_is_limited(office: AdminHarness) -> None:
     large = office.ask("POST", "/v1/session", {"token": "x" * 16_384})
 
     assert (large.status, large.code) == (413, "too-large")
 
 
-def test_a_session_ends_when_it_is_closed(office: Office) -> None:
+def test_a_session_ends_when_it_is_closed(office: AdminHarness) -> None:
     session = sign_in(office, "read")
 
     closed = office.ask("DELETE", "/v1/session", **session)
@@ -194,20 +194,20 @@ def test_a_session_ends_when_it_is_closed(office: Office) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])
-def test_cookie_alone_grants_no_access(office: Office, key: str) -> None:
+def test_cookie_alone_grants_no_access(office: AdminHarness, key: str) -> None:
     """Browsers send it to all ports of the host, so proxied sites receive it too."""
     another, session = sign_in(office, "admin"), sign_in(office, "admin")
-    stolen = {"Cookie": session["Cookie"], KEY: another[KEY] if " " in key else key}
+    stolen = {"Cookie": session["Cookie"], KEY_HEADER: another[KEY_HEADER] if " " in key else key}
 
     for method, path in (("GET", "/v1/status"), ("GET", "/v1/events"), ("PATCH", FIRST)):
         body = {"weight": 2} if method == "PATCH" else None
-        assert ask_head(office, method, path, body, stolen)[0] == 401
+        assert send_headers(office, method, path, body, stolen)[0] == 401
     # It only reveals its owner.
     assert office.get("/v1/session", **stolen).plain["role"] == "admin"
     assert office.get("/v1/status", **session).status == 200
 
 
-def test_session_has_the_rights_of_its_token(office: Office) -> None:
+def test_session_has_the_rights_of_its_token(office: AdminHarness) -> None:
     session = sign_in(office, "admin")
     kept = [each for each in tokens() if each.name != "admin"]
     changed = Token(name="admin", token="a-new-one", role="admin")
@@ -218,7 +218,7 @@ def test_session_has_the_rights_of_its_token(office: Office) -> None:
     assert office.get("/v1/status", **session).status == 401
 
 
-def test_cross_site_page_cannot_use_the_cookie(office: Office) -> None:
+def test_cross_site_page_cannot_use_the_cookie(office: AdminHarness) -> None:
     session = sign_in(office, "admin")
 
     answer = office.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
@@ -227,7 +227,7 @@ def test_cross_site_page_cannot_use_the_cookie(office: Office) -> None:
 
 
 @pytest.mark.parametrize("body", [{}, {"token": ""}, {"token": 7}, {"token": "wrong"}])
-def test_no_session_without_a_token(office: Office, body: object) -> None:
+def test_no_session_without_a_token(office: AdminHarness, body: object) -> None:
     answer = office.ask("POST", "/v1/session", body)
 
     assert (answer.status, answer.code) == (401, "unauthorized")
@@ -235,7 +235,7 @@ def test_no_session_without_a_token(office: Office, body: object) -> None:
 
 
 def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
-    with Office(tmp_path) as open_office:
+    with AdminHarness(tmp_path) as open_office:
         answer = open_office.ask("POST", "/v1/session", {})
 
     assert answer.plain == {"name": "", "role": "admin", "ttl": None}
@@ -244,35 +244,35 @@ def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
 
 def test_sessions_are_limited_and_expire() -> None:
     clock = Clock()
-    sessions = Sessions(clock)
+    sessions = SessionStore(clock)
     one, other = tokens()[0], tokens()[3]
     first = sessions.open(other)
-    values = [sessions.open(one) for _ in range(SESSIONS_OF_ONE_MAX + 5)]
+    values = [sessions.open(one) for _ in range(PER_TOKEN_MAX + 5)]
 
-    assert len(sessions) == SESSIONS_OF_ONE_MAX + 1
-    assert sessions.token_of(values[-1], [one, other]) is one
-    assert sessions.token_of(values[0], [one, other]) is None
-    assert sessions.token_of(first, [one, other]) is other
+    assert len(sessions) == PER_TOKEN_MAX + 1
+    assert sessions.lookup_token(values[-1], [one, other]) is one
+    assert sessions.lookup_token(values[0], [one, other]) is None
+    assert sessions.lookup_token(first, [one, other]) is other
     assert len(set(values)) == len(values)
-    clock.now += SESSION_SECONDS
-    assert sessions.token_of(first, [one, other]) is None
+    clock.now += SESSION_TTL_S
+    assert sessions.lookup_token(first, [one, other]) is None
     sessions.open(one)
     assert len(sessions) == 1
 
 
-def test_event_stream_accepts_a_key_in_the_query(office: Office) -> None:
+def test_event_stream_accepts_a_key_in_the_query(office: AdminHarness) -> None:
     """EventSource cannot send headers."""
     session = sign_in(office, "read")
     headers = {"Cookie": session["Cookie"]}
 
-    path = f"/v1/events?{KEY_IN_QUERY}={session[KEY]}"
-    status, code = ask_head(office, "GET", path, None, headers)
+    path = f"/v1/events?{KEY_PARAM}={session[KEY_HEADER]}"
+    status, code = send_headers(office, "GET", path, None, headers)
 
     assert (status, code) == (200, "")
 
 
 @pytest.mark.parametrize("by", ["token", "cookie", "closed session", "lesser role"])
-def test_event_stream_ends_when_its_token_is_revoked(office: Office, by: str) -> None:
+def test_event_stream_ends_when_its_token_is_revoked(office: AdminHarness, by: str) -> None:
     headers: dict[str, Any] = bearer("read")
     if by in ("cookie", "closed session"):
         headers = sign_in(office, "read")
@@ -297,7 +297,7 @@ def test_event_stream_ends_when_its_token_is_revoked(office: Office, by: str) ->
     assert '"reason":"unauthorized"' in rest
 
 
-def test_event_stream_survives_changes_to_other_tokens(office: Office) -> None:
+def test_event_stream_survives_changes_to_other_tokens(office: AdminHarness) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
     with contextlib.closing(connection):
         connection.request("GET", "/v1/events", headers=bearer("read"))
@@ -306,7 +306,7 @@ def test_event_stream_survives_changes_to_other_tokens(office: Office) -> None:
             office.instance.config = with_admin(office.instance.config, tokens=left)
             began = time.monotonic()
             weight = 1
-            while time.monotonic() < began + 2 * LOOK_SECONDS:
+            while time.monotonic() < began + 2 * TICK_S:
                 weight += 1
                 office.ask("PATCH", FIRST, {"weight": weight}, **bearer("write"))
                 while not response.readline().startswith(b"data: "):

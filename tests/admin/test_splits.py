@@ -7,34 +7,34 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import Office, office_in
+from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import CONFIG, decode_config
-from lb.registry import By, PutBackend
+from lb.registry import Actor, PutBackend
 
 
 @pytest.fixture
-def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
     monkeypatch.chdir(tmp_path)
-    with office_in(tmp_path) as office:
+    with admin_harness_in(tmp_path) as office:
         yield office
 
 
-def run(office: Office, *words: str) -> Result:
+def run(office: AdminHarness, *words: str) -> Result:
     env = {"LB_ADMIN": office.address}
     return CliRunner().invoke(lb, ["split", *words], env=env, prog_name="lb")
 
 
-def routed(office: Office, name: str = "images") -> tuple[Any, Any]:
+def routed(office: AdminHarness, name: str = "images") -> tuple[Any, Any]:
     """Return the split that workers receive for a route."""
-    plans = decode_config(office.instance.edition.parts[CONFIG])
+    plans = decode_config(office.instance.snapshot.parts[CONFIG])
     [route] = [each for each in plans.routes if each.name == name]
     return route.upstream, route.split
 
 
-def test_a_split_is_set_live_and_reset(office: Office) -> None:
+def test_a_split_is_set_live_and_reset(office: AdminHarness) -> None:
     assert routed(office) == ("images", ())
 
     # The configured upstream comes first, so that its clients stay on it.
@@ -46,7 +46,7 @@ def test_a_split_is_set_live_and_reset(office: Office) -> None:
     assert routed(office) == ("images", ())
 
 
-def test_instance_that_lacks_an_upstream_uses_its_config_file(office: Office) -> None:
+def test_instance_that_lacks_an_upstream_uses_its_config_file(office: AdminHarness) -> None:
     run(office, "set", "images", "app=50%", "images=50%")
     config = office.instance.config
     upstreams = {"images": config.upstream["images"]}
@@ -55,7 +55,7 @@ def test_instance_that_lacks_an_upstream_uses_its_config_file(office: Office) ->
     assert routed(office) == ("images", ())
 
 
-def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: Office) -> None:
+def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: AdminHarness) -> None:
     run(office, "set", "images", "app=50%", "images=50%")
     config = office.instance.config
     routes = {name: each for name, each in config.route.items() if name != "images"}
@@ -66,11 +66,11 @@ def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: Office) -
     assert office.instance.store.registry.splits == {}
 
 
-def test_split_update_is_conditional_on_the_version_read(office: Office) -> None:
+def test_split_update_is_conditional_on_the_version_read(office: AdminHarness) -> None:
     path, body = "/v1/splits/images", {"shares": {"app": "100%"}}
     assert office.ask("PUT", path, body, If_Match="*").code == "precondition-failed"
     etag = office.ask("PUT", path, body).headers["ETag"]
-    office.propose(PutBackend(upstream="app", key="127.0.0.1:1", by=By(), at=1.0))
+    office.propose(PutBackend(upstream="app", key="127.0.0.1:1", by=Actor(), at=1.0))
     assert office.ask("PUT", path, body).headers["ETag"] == etag, "nothing has changed"
 
     other = {"shares": {"images": "100%"}}
@@ -91,7 +91,7 @@ def test_split_update_is_conditional_on_the_version_read(office: Office) -> None
     ],
 )
 def test_invalid_split_is_rejected(
-    office: Office, words: list[str], status: int, says: str
+    office: AdminHarness, words: list[str], status: int, says: str
 ) -> None:
     result = run(office, *words)
 

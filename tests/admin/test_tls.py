@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 import trustme
-from admin_harness import FIRST, PATIENCE, Answer, Office
+from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
-from admin.conftest import TOKENS, bearer, by_of, read_all, tokens, with_admin
+from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
 from lb.admin import connections
 from lb.admin.server import AdminServer, ProbeServer
 from lb.cli.root import lb
@@ -24,7 +24,7 @@ from lb.config.admin import AdminTls
 from lb.control.certificates import CertificateStore
 
 
-class TlsOffice(Office):
+class TlsOffice(AdminHarness):
     """An admin API that uses the TLS files in its config."""
 
     def __init__(self, folder: Path, tls: AdminTls, **more: str) -> None:
@@ -37,9 +37,9 @@ class TlsOffice(Office):
         return self
 
     async def _open(self) -> None:
-        await self.instance.take_file()
+        await self.instance.apply_file()
         await self.certificates.prepare(self.instance.config)
-        self.certificates.follow(self.instance.config)
+        self.certificates.activate(self.instance.config)
         self.admin = AdminServer(
             self.instance, lambda: self.certificates.admin_context(self.instance.config)
         )
@@ -49,7 +49,7 @@ class TlsOffice(Office):
 
     def securely(
         self, context: ssl.SSLContext, method: str, path: str, body: Any = None, **headers: str
-    ) -> Answer:
+    ) -> AdminResponse:
         data = None if body is None else json.dumps(body).encode()
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if data is not None:
@@ -60,7 +60,7 @@ class TlsOffice(Office):
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:
-                return Answer(response)
+                return AdminResponse(response)
 
 
 CA = trustme.CA()
@@ -116,7 +116,7 @@ def test_failed_handshakes_use_no_connection_slots(
 
 
 def test_stalled_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(connections.HANDSHAKE, "ssl_handshake_timeout", 0.2)
+    monkeypatch.setitem(connections.TLS_TIMEOUTS, "ssl_handshake_timeout", 0.2)
     with (
         TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office,
         socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock,
@@ -128,11 +128,11 @@ def test_stalled_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_replaced_files_apply_from_the_next_handshake(tmp_path: Path) -> None:
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         put(tmp_path, OTHERS.issue_cert("127.0.0.1"))
-        office.run(office.certificates.look())
+        office.run(office.certificates.poll_files())
 
         assert office.securely(client(OTHERS), "GET", "/").status == 200
         (tmp_path / "a.key").write_bytes(CA.issue_cert("x").private_key_pem.bytes())
-        office.run(office.certificates.look())
+        office.run(office.certificates.poll_files())
         assert office.securely(client(OTHERS), "GET", "/").status == 200
 
 
@@ -149,7 +149,7 @@ def test_client_certificate_is_required_and_identifies_the_client(tmp_path: Path
         answer = office.securely(context, "PATCH", FIRST, {"weight": 2}, **bearer("write"))
 
         assert answer.status == 200
-        token = by_of(office)["token"]
+        token = author_of(office)["token"]
         assert token.startswith("write (CN=alice,")
 
 
@@ -158,14 +158,14 @@ def test_admin_key_never_reaches_workers(tmp_path: Path) -> None:
         store = office.certificates
         assert store.current.parts == {}
         assert store.current.pairs == {}
-        assert [each["used_by"] for each in store.standing()] == [["admin"]]
+        assert [each["used_by"] for each in store.status()] == [["admin"]]
 
         # If the files are invalid, the next controller starts with this controller's copy.
         again = CertificateStore(time.time, lambda: None)
-        again.restore({"control/certificates": store.to_part()})
+        again.restore({"control/certificates": store.serialize()})
         (tmp_path / "a.pem").write_text("broken")
         office.run(again.prepare(office.instance.config, lenient=True))
-        again.follow(office.instance.config)
+        again.activate(office.instance.config)
         assert again.admin_context(office.instance.config) is not None
 
 
@@ -214,11 +214,11 @@ def test_cli_presents_its_certificate(tmp_path: Path) -> None:
     drain = ("backend", "drain", "app", "127.0.0.1:9001")
     with TlsOffice(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as office:
         for words in (("status",), drain):
-            nobody = lb_says(office, *words, **env)
-            assert nobody.exit_code == 4
-            assert "LB_CERT" in nobody.stderr
+            anonymous = lb_says(office, *words, **env)
+            assert anonymous.exit_code == 4
+            assert "LB_CERT" in anonymous.stderr
         assert lb_says(office, *drain, **env, LB_CERT="alice.pem").exit_code == 0
-        assert by_of(office)["token"].startswith("write (CN=alice,")
+        assert author_of(office)["token"].startswith("write (CN=alice,")
 
 
 def test_stalled_handshake_is_evicted_for_new_connections(

@@ -8,18 +8,18 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, SECOND, Office
+from admin_harness import APP, FIRST, SECOND, AdminHarness
 
 from lb.admin import writes
-from lb.admin.problems import KINDS
-from lb.admin.writes import if_match_in
+from lb.admin.problems import PROBLEM_KINDS
+from lb.admin.writes import parse_if_match
 from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
-from lb.registry import Code, Command, Registry, Reply
+from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.renames import public_name
-from lb.telemetry.metrics import Reading
+from lb.telemetry.metrics import MetricsSnapshot
 
 
-def test_put_adds_a_backend(office: Office) -> None:
+def test_put_adds_a_backend(office: AdminHarness) -> None:
     answer = office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
     plain = answer.plain
 
@@ -32,7 +32,7 @@ def test_put_adds_a_backend(office: Office) -> None:
     assert office.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
 
 
-def test_first_write_waits_for_the_config_file_to_be_applied(office: Office) -> None:
+def test_first_write_waits_for_the_config_file_to_be_applied(office: AdminHarness) -> None:
     """A newly bootstrapped cluster learns the configured upstreams a moment later."""
     store = office.instance.memory_store
     known, registry = store.registry, replace(store.registry, upstreams={})
@@ -41,11 +41,11 @@ def test_first_write_waits_for_the_config_file_to_be_applied(office: Office) -> 
 
     assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 201
 
-    store.registry, office.instance.group.quorum = registry, False
+    store.registry, office.instance.cluster.quorum = registry, False
     assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404
 
 
-def test_put_of_a_named_backend_needs_an_address(office: Office) -> None:
+def test_put_of_a_named_backend_needs_an_address(office: AdminHarness) -> None:
     named = f"{APP}/backends/two"
 
     answer = office.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
@@ -56,7 +56,7 @@ def test_put_of_a_named_backend_needs_an_address(office: Office) -> None:
     assert office.ask("PUT", f"{APP}/backends/three", {}).status == 400
 
 
-def test_put_of_an_existing_backend_keeps_its_state(office: Office) -> None:
+def test_put_of_an_existing_backend_keeps_its_state(office: AdminHarness) -> None:
     office.ask("PATCH", FIRST, {"state": "draining"})
 
     answer = office.ask("PUT", FIRST, {"weight": 2})
@@ -66,7 +66,7 @@ def test_put_of_an_existing_backend_keeps_its_state(office: Office) -> None:
     assert answer.plain["backend"]["source"] == "api"
 
 
-def test_patch_changes_only_the_given_fields(office: Office) -> None:
+def test_patch_changes_only_the_given_fields(office: AdminHarness) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 9})
 
     assert answer.status == 200
@@ -74,13 +74,13 @@ def test_patch_changes_only_the_given_fields(office: Office) -> None:
     assert (backend["weight"], backend["state"], backend["source"]) == (9, "active", "file")
 
 
-def test_no_op_write_returns_the_current_revision(office: Office) -> None:
+def test_no_op_write_returns_the_current_revision(office: AdminHarness) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 1})
 
     assert (answer.status, answer.plain["revision"]) == (200, 2)
 
 
-def test_delete_removes_a_backend(office: Office) -> None:
+def test_delete_removes_a_backend(office: AdminHarness) -> None:
     answer = office.ask("DELETE", FIRST)
 
     assert (answer.status, answer.plain["revision"]) == (200, 3)
@@ -88,7 +88,7 @@ def test_delete_removes_a_backend(office: Office) -> None:
     assert office.ask("DELETE", FIRST).code == "not-found"
 
 
-def test_the_last_active_backend_stays_unless_forced(office: Office) -> None:
+def test_the_last_active_backend_stays_unless_forced(office: AdminHarness) -> None:
     office.ask("DELETE", FIRST)
 
     refused = office.ask("DELETE", SECOND)
@@ -97,7 +97,7 @@ def test_the_last_active_backend_stays_unless_forced(office: Office) -> None:
     assert office.ask("DELETE", f"{SECOND}?force=true").status == 200
 
 
-def test_one_patch_changes_several_backends_in_one_revision(office: Office) -> None:
+def test_one_patch_changes_several_backends_in_one_revision(office: AdminHarness) -> None:
     body = {"backends": {"127.0.0.1:9001": {"weight": 5}, "127.0.0.1:9002": None}}
 
     answer = office.ask("PATCH", APP, body)
@@ -107,14 +107,14 @@ def test_one_patch_changes_several_backends_in_one_revision(office: Office) -> N
     assert [(each["address"], each["weight"]) for each in left] == [("127.0.0.1:9001", 5)]
 
 
-def test_patch_accepts_the_list_that_get_returns(office: Office) -> None:
+def test_patch_accepts_the_list_that_get_returns(office: AdminHarness) -> None:
     body = {"backends": [{"address": "127.0.0.1:9001", "state": "disabled"}]}
 
     assert office.ask("PATCH", APP, body).status == 200
     assert office.backend("127.0.0.1:9001")["state"] == "disabled"
 
 
-def test_configured_upstream_cannot_be_removed(office: Office) -> None:
+def test_configured_upstream_cannot_be_removed(office: AdminHarness) -> None:
     assert office.ask("DELETE", "/v1/upstreams/images").code == "upstream-in-use"
 
     text = office.instance.path.read_text()
@@ -126,7 +126,7 @@ def test_configured_upstream_cannot_be_removed(office: Office) -> None:
     assert office.get("/v1/upstreams/images").status == 404
 
 
-def test_if_match_rejects_a_stale_write(office: Office) -> None:
+def test_if_match_rejects_a_stale_write(office: AdminHarness) -> None:
     etag = office.get(FIRST).headers["ETag"]
     office.ask("PATCH", FIRST, {"weight": 2})
 
@@ -151,10 +151,10 @@ def test_if_match_rejects_a_stale_write(office: Office) -> None:
     ],
 )
 def test_if_match_is_parsed(header: str | None, revisions: object) -> None:
-    assert if_match_in(header) == revisions
+    assert parse_if_match(header) == revisions
 
 
-def test_if_none_match_creates_only(office: Office) -> None:
+def test_if_none_match_creates_only(office: AdminHarness) -> None:
     there = office.ask("PUT", FIRST, {"weight": 3}, If_None_Match="*")
 
     assert there.code == "precondition-failed"
@@ -162,7 +162,7 @@ def test_if_none_match_creates_only(office: Office) -> None:
     assert new.status == 201
 
 
-def test_repeated_write_is_applied_once(office: Office) -> None:
+def test_repeated_write_is_applied_once(office: AdminHarness) -> None:
     new = f"{APP}/backends/127.0.0.1:9009"
     first = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
     office.ask("DELETE", new)
@@ -175,7 +175,7 @@ def test_repeated_write_is_applied_once(office: Office) -> None:
     assert (other.status, other.code) == (422, "key-reused")
 
 
-def test_write_reports_when_not_all_workers_applied_it(office: Office) -> None:
+def test_write_reports_when_not_all_workers_applied_it(office: AdminHarness) -> None:
     office.instance.routes_by_newest = False
 
     answer = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
@@ -186,7 +186,7 @@ def test_write_reports_when_not_all_workers_applied_it(office: Office) -> None:
 
 
 @pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
-def test_address_with_slashes_can_be_used_in_the_path(office: Office, spelling: str) -> None:
+def test_address_with_slashes_can_be_used_in_the_path(office: AdminHarness, spelling: str) -> None:
     path = f"{APP}/backends/{spelling}"
 
     assert office.ask("PUT", path, {}).status == 201
@@ -194,14 +194,14 @@ def test_address_with_slashes_can_be_used_in_the_path(office: Office, spelling: 
     assert office.ask("DELETE", path).status == 200
 
 
-def test_address_is_normalized(office: Office) -> None:
+def test_address_is_normalized(office: AdminHarness) -> None:
     office.ask("PUT", f"{APP}/backends/App.Example:80", {})
 
     assert office.get(f"{APP}/backends/app.example:80").status == 200
     assert office.get(f"{APP}/backends/APP.example:80").status == 200
 
 
-def test_weight_may_be_an_integral_float(office: Office) -> None:
+def test_weight_may_be_an_integral_float(office: AdminHarness) -> None:
     assert office.ask("PATCH", FIRST, {"weight": 3.0}).plain["backend"]["weight"] == 3
 
 
@@ -235,7 +235,7 @@ def test_weight_may_be_an_integral_float(office: Office) -> None:
     ],
 )
 def test_invalid_write_is_rejected_with_a_message(
-    office: Office, path: str, body: dict[str, Any], code: str, says: str
+    office: AdminHarness, path: str, body: dict[str, Any], code: str, says: str
 ) -> None:
     answer = office.ask("PUT", path, body)
 
@@ -245,7 +245,7 @@ def test_invalid_write_is_rejected_with_a_message(
 
 
 @pytest.mark.parametrize("body", [[], {"backends": 3}, {"backends": [3]}, {"x": 1}, {}])
-def test_a_bad_patch_of_an_upstream_is_refused(office: Office, body: object) -> None:
+def test_a_bad_patch_of_an_upstream_is_refused(office: AdminHarness, body: object) -> None:
     assert office.ask("PATCH", APP, body).code == "bad-request"
 
 
@@ -272,7 +272,7 @@ class FailingStore:
     ],
 )
 def test_failed_commit_is_reported(
-    office: Office, error: Exception, status: int, code: str
+    office: AdminHarness, error: Exception, status: int, code: str
 ) -> None:
     office.instance.store = FailingStore(office.instance.store.registry, error)
 
@@ -283,35 +283,35 @@ def test_failed_commit_is_reported(
 
 
 def test_every_registry_rejection_maps_to_a_problem() -> None:
-    assert {public_name(code) for code in Code} <= set(KINDS)
+    assert {public_name(code) for code in RefusalCode} <= set(PROBLEM_KINDS)
 
 
 def test_frequent_writes_reuse_counters_that_are_slow_to_read(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Summing the counters of thousands of backends is expensive for the controller."""
     asked: list[float] = []
     now = [100.0]
-    quick = office.instance.reading
+    quick = office.instance.read_counters
 
-    def reading() -> Reading:
+    def reading() -> MetricsSnapshot:
         asked.append(now[0])
         now[0] += 0.2
         return quick()
 
-    monkeypatch.setattr(office.instance, "reading", reading)
+    monkeypatch.setattr(office.instance, "read_counters", reading)
     monkeypatch.setattr(writes, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    for later in (0.0, writes.READING_AGE, 14.0, 2.0):
+    for later in (0.0, writes.COUNTERS_TTL_S, 14.0, 2.0):
         now[0] += later
         assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
 
-    assert asked == pytest.approx([100.0, 100.2 + writes.READING_AGE + 16.0])
+    assert asked == pytest.approx([100.0, 100.2 + writes.COUNTERS_TTL_S + 16.0])
 
 
 LEASED = f"{APP}/backends/127.0.0.1:9009"
 
 
-def leave_only_a_lease(office: Office) -> None:
+def leave_only_a_lease(office: AdminHarness) -> None:
     office.ask("PUT", LEASED, {"ttl": "30s"})
     assert office.ask("DELETE", FIRST).status == office.ask("DELETE", SECOND).status == 200
 
@@ -320,7 +320,7 @@ def leave_only_a_lease(office: Office) -> None:
     "removal", [("DELETE", LEASED, None), ("PATCH", APP, {"backends": {"127.0.0.1:9009": None}})]
 )
 def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
-    office: Office, removal: tuple[str, str, Any]
+    office: AdminHarness, removal: tuple[str, str, Any]
 ) -> None:
     leave_only_a_lease(office)
     key: dict[str, Any] = {"Idempotency-Key": "once"}
@@ -331,7 +331,7 @@ def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
     assert not office.instance.store.registry.upstreams["app"].backends
 
 
-def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: Office) -> None:
+def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: AdminHarness) -> None:
     office.ask("PUT", LEASED, {"ttl": "30s"})
     everything = dict.fromkeys(f"127.0.0.1:{port}" for port in (9001, 9002, 9009))
 
@@ -339,7 +339,7 @@ def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: Office) -> 
 
 
 def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = office.instance.memory_store
     behind = store.registry
@@ -349,6 +349,6 @@ def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
     async def catch_up(_: object) -> None:
         store.registry = current
 
-    monkeypatch.setattr(writes, "confirm", catch_up)
+    monkeypatch.setattr(writes, "linearize_read", catch_up)
 
     assert office.ask("DELETE", LEASED).status == 200

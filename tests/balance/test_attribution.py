@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lb.balance.attribution import LOWEST_STATUS, Blame, end_of_stream, whose
+from lb.balance.attribution import LOWEST_STATUS, Fault, classify_outcome, classify_stream_reset
 from lb.balance.retry import Failure
-from lb.http1.parser import status_of_call
+from lb.http1.parser import grpc_to_http_status
 
-NOBODY, WELL, REQUEST, BACKEND = Blame.NOBODY, Blame.WELL, Blame.REQUEST, Blame.BACKEND
+NO_BLAME, WELL, REQUEST, BACKEND = Fault.NEUTRAL, Fault.SUCCESS, Fault.REQUEST, Fault.BACKEND
 
 FAILURES = {
     Failure.REFUSED: BACKEND,
@@ -20,23 +20,23 @@ FAILURES = {
     Failure.BAD_RESPONSE: BACKEND,
     Failure.STREAM: REQUEST,  # The connection survives, as it does after a 500.
     Failure.UNPROCESSED: REQUEST,
-    Failure.STALE: NOBODY,  # An idle connection closed, which is normal.
-    Failure.LIMITED: NOBODY,  # The proxy's limits are not the backend's fault.
-    Failure.DEADLINE: NOBODY,
+    Failure.STALE: NO_BLAME,  # An idle connection closed, which is normal.
+    Failure.LIMITED: NO_BLAME,  # The proxy's limits are not the backend's fault.
+    Failure.DEADLINE: NO_BLAME,
     Failure.STATUS: None,  # The status code decides.
 }
 STATUSES = {
     WELL: [101, *range(200, 209), *range(300, 309), *range(400, 408), *range(409, 429), 431, 451],
-    NOBODY: [408, 499],
+    NO_BLAME: [408, 499],
     REQUEST: [429, 500, 501, *range(505, 512), 520, 599],
     BACKEND: [502, 503, 504],
 }
 CALLS = {
     "OK": (0, WELL),
-    "CANCELLED": (1, NOBODY),
+    "CANCELLED": (1, NO_BLAME),
     "UNKNOWN": (2, REQUEST),
     "INVALID_ARGUMENT": (3, WELL),
-    "DEADLINE_EXCEEDED": (4, NOBODY),
+    "DEADLINE_EXCEEDED": (4, NO_BLAME),
     "NOT_FOUND": (5, WELL),
     "ALREADY_EXISTS": (6, WELL),
     "PERMISSION_DENIED": (7, WELL),
@@ -56,19 +56,19 @@ CALLS = {
 def test_every_failure_is_classified() -> None:
     assert set(FAILURES) == set(Failure)
     for failure, blame in FAILURES.items():
-        assert blame in (None, whose(failure)), failure
+        assert blame in (None, classify_outcome(failure)), failure
 
 
 @pytest.mark.parametrize("blame", STATUSES)
-def test_http_statuses_are_classified(blame: Blame) -> None:
-    assert {status for status in STATUSES[blame] if whose(status) is not blame} == set()
+def test_http_statuses_are_classified(blame: Fault) -> None:
+    assert {status for status in STATUSES[blame] if classify_outcome(status) is not blame} == set()
     assert blame is WELL or min(STATUSES[blame]) >= LOWEST_STATUS
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_grpc_statuses_are_classified(name: str) -> None:
     status, blame = CALLS[name]
-    assert whose(status_of_call(b"%d" % status)) is blame
+    assert classify_outcome(grpc_to_http_status(b"%d" % status)) is blame
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,13 @@ def test_grpc_statuses_are_classified(name: str) -> None:
 def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
     fact: str, failures: set[Failure]
 ) -> None:
-    changed = {each for each in FAILURES if whose(each, **{fact: True}) is not whose(each)}
+    changed = {
+        each
+        for each in FAILURES
+        if classify_outcome(each, **{fact: True}) is not classify_outcome(each)
+    }
     assert changed == failures
-    assert {whose(each, **{fact: True}) for each in failures} == {NOBODY}
+    assert {classify_outcome(each, **{fact: True}) for each in failures} == {NO_BLAME}
 
 
 @pytest.mark.parametrize(
@@ -102,4 +106,7 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
     ],
 )
 def test_stream_resets_are_classified(code: int, said: str, failure: Failure) -> None:
-    assert end_of_stream(code, answered=said == "answered", timed=said == "timed") is failure
+    assert (
+        classify_stream_reset(code, responded=said == "answered", has_deadline=said == "timed")
+        is failure
+    )

@@ -22,9 +22,9 @@ from balance.backends import (
     serve,
     serve_at_once,
 )
-from lb.balance import POLICIES, make
+from lb.balance import POLICIES, make_balancer
 from lb.balance.consistent_hash import SLOTS
-from lb.balance.round_robin import PASSES_MAX
+from lb.balance.round_robin import SKIPS_MAX
 
 every_policy = pytest.mark.parametrize("policy", POLICIES)
 
@@ -38,7 +38,7 @@ WEIGHTS = ["a b c", "a=5 b c", "a=2 b=3", "a=10 b", "a=100 b=100 c=200", "a b=0 
 @pytest.mark.parametrize("weights", WEIGHTS)
 def test_shares_are_weights(policy: str, weights: str) -> None:
     backends = backends_of(weights)
-    balancer = make(policy, backends, random.Random(7))
+    balancer = make_balancer(policy, backends, random.Random(7))
     exact = policy in {"round_robin", "least_requests"}
     count = 20_000 if exact else 100_000
 
@@ -58,7 +58,7 @@ def test_shares_are_weights(policy: str, weights: str) -> None:
 def test_shares_follow_weights_in_a_large_pool(policy: str, count: int) -> None:
     backends = many(count, (1, 2, 3, 7))
     served = Counter(
-        backend.key for backend in serve(make(policy, backends, random.Random(1)), 52_000)
+        backend.key for backend in serve(make_balancer(policy, backends, random.Random(1)), 52_000)
     )
     weights = {backend.key: backend.weight for backend in backends}
 
@@ -86,7 +86,7 @@ def test_shares_stay_near_weights_under_load(policy: str, at_once: int, weights:
     backends = backends_of(weights)
     total = sum(backend.weight for backend in backends)
 
-    served = serve_at_once(make(policy, backends, random.Random(2)), at_once, 8000)
+    served = serve_at_once(make_balancer(policy, backends, random.Random(2)), at_once, 8000)
 
     off = max(abs(served[one.key] / 8000 - one.weight / total) for one in backends)
     assert off < (0.12 if policy in {"two_choices", "peak_ewma"} else 0.03)
@@ -108,7 +108,7 @@ def test_pick_returns_only_eligible_backends(
     ]
     for backend, (_, _, in_flight) in zip(backends, some, strict=True):
         backend.in_flight = in_flight
-    balancer = make(policy, backends, random.Random(seed))
+    balancer = make_balancer(policy, backends, random.Random(seed))
 
     for bits in picks:
         tried = [backend for number, backend in enumerate(backends) if bits >> number & 1]
@@ -130,20 +130,20 @@ def test_pick_returns_only_eligible_backends(
 @pytest.mark.parametrize("count", [1, 2, 33])
 def test_backups_serve_when_no_primary_is_available(policy: str, count: int) -> None:
     primaries, backups = many(count), backends_of("x=3* y*")
-    balancer = make(policy, [*backups, *primaries], random.Random(1))
+    balancer = make_balancer(policy, [*backups, *primaries], random.Random(1))
 
     assert not {backend.key for backend in serve(balancer, 50)} & {"x", "y"}
     assert {backend.key for backend in serve(balancer, 50, primaries)} == {"x", "y"}
     assert balancer.pick([*primaries, *backups]) is None
 
-    alone = make(policy, backups, random.Random(1))
+    alone = make_balancer(policy, backups, random.Random(1))
     assert {backend.key for backend in serve(alone, 50)} == {"x", "y"}
 
 
 @every_policy
 def test_pick_returns_none_without_candidates(policy: str) -> None:
     for text in ("", "a=0", "a=0 b=0*"):
-        balancer = make(policy, backends_of(text), random.Random(1))
+        balancer = make_balancer(policy, backends_of(text), random.Random(1))
         assert balancer.pick() is None
         assert balancer.pick([Backend("z")], b"key") is None
 
@@ -151,7 +151,7 @@ def test_pick_returns_none_without_candidates(policy: str) -> None:
 @every_policy
 def test_traffic_of_an_unavailable_backend_is_shared_by_weight(policy: str) -> None:
     backends = backends_of("a=6 b=3 c")
-    balancer = make(policy, backends, random.Random(4))
+    balancer = make_balancer(policy, backends, random.Random(4))
 
     served = Counter(one.key for one in serve(balancer, 8000, backends[:1]))
 
@@ -169,7 +169,7 @@ def test_pick_cost_does_not_grow_with_the_pool(policy: str, weights: tuple[int, 
 
     def looked_at(count: int, tried_count: int) -> float:
         backends = many(count, weights)
-        balancer = make(policy, backends, random.Random(3))
+        balancer = make_balancer(policy, backends, random.Random(3))
         tried = Tried(backends[:tried_count])
         Backend.looks = 0
         running: list[Backend] = []
@@ -190,12 +190,12 @@ def test_pick_cost_does_not_grow_with_the_pool(policy: str, weights: tuple[int, 
 @every_policy
 def test_exhausted_pick_cost_is_bounded_by_the_tried_backends(policy: str) -> None:
     backends = many(500)
-    balancer = make(policy, backends, random.Random(3))
+    balancer = make_balancer(policy, backends, random.Random(3))
     tried = Tried(backends)
 
     assert balancer.pick(tried, b"key") is None
 
-    assert tried.asked <= len(backends) + PASSES_MAX + 2
+    assert tried.asked <= len(backends) + SKIPS_MAX + 2
 
 
 # --- Swaps ------------------------------------------------------------------------------------
@@ -205,11 +205,11 @@ def test_exhausted_pick_cost_is_bounded_by_the_tried_backends(policy: str) -> No
 def test_swap_accepts_any_backend_set(policy: str) -> None:
     rng = random.Random(6)
     pool = [*many(40, (1, 5)), *backends_of("x* y*")]
-    balancer = make(policy, pool[:3], rng)
+    balancer = make_balancer(policy, pool[:3], rng)
     for after in POLICIES:
         for some in ([], pool[:2], pool[30:], pool, pool[-2:]):
-            balancer = make(after, some, rng, balancer)
-            balancer = make(policy, some, rng, balancer)
+            balancer = make_balancer(after, some, rng, balancer)
+            balancer = make_balancer(policy, some, rng, balancer)
             if some:
                 assert {*serve(balancer, 200)} <= {*some}
             else:
@@ -219,11 +219,11 @@ def test_swap_accepts_any_backend_set(policy: str) -> None:
 @every_policy
 def test_hooks_accept_removed_backends(policy: str) -> None:
     backends = backends_of("a b c*")
-    before = make(policy, backends, random.Random(1))
+    before = make_balancer(policy, backends, random.Random(1))
     gone, stays = backends[0], backends[1]
     for backend in (gone, gone, stays):
         begin(before, backend)
-    balancer = make(policy, backends[1:], random.Random(1), before)
+    balancer = make_balancer(policy, backends[1:], random.Random(1), before)
 
     end(balancer, gone)
     balancer.on_request_start(gone)
@@ -238,12 +238,12 @@ def test_hooks_accept_removed_backends(policy: str) -> None:
 @pytest.mark.parametrize("policy", ["round_robin", "least_requests"])
 @pytest.mark.parametrize("picks", range(5))
 def test_a_swap_keeps_positions(policy: str, weights: str, picks: int) -> None:
-    through = make(policy, backends_of(weights), random.Random(1))
-    swapped = make(policy, backends_of(weights), random.Random(1))
+    through = make_balancer(policy, backends_of(weights), random.Random(1))
+    swapped = make_balancer(policy, backends_of(weights), random.Random(1))
     serve(through, picks)
     serve(swapped, picks)
 
-    again = make(policy, backends_of(weights), random.Random(99), swapped)
+    again = make_balancer(policy, backends_of(weights), random.Random(99), swapped)
 
     assert names(serve(again, 20)) == names(serve(through, 20))
 
@@ -253,10 +253,12 @@ def test_swap_at_every_pick_keeps_the_distribution_fair(policy: str) -> None:
     """A backend keeps its turn even if health status changes constantly."""
     backends = backends_of("a=5 b c d=2")
     extra = backends_of("x")
-    balancer = make(policy, backends, random.Random(1))
+    balancer = make_balancer(policy, backends, random.Random(1))
     served: Counter[str] = Counter()
     for number in range(900):
-        balancer = make(policy, backends + extra * (number % 2), random.Random(number), balancer)
+        balancer = make_balancer(
+            policy, backends + extra * (number % 2), random.Random(number), balancer
+        )
         served[serve(balancer, 1)[0].key] += 1
 
     del served["x"]
@@ -265,9 +267,9 @@ def test_swap_at_every_pick_keeps_the_distribution_fair(policy: str) -> None:
 
 def test_swap_of_a_large_pool_preserves_turns() -> None:
     backends = many(60, (1, 4))
-    balancer = make("round_robin", backends, random.Random(1))
+    balancer = make_balancer("round_robin", backends, random.Random(1))
     first = serve(balancer, 70)
-    balancer = make("round_robin", backends[1:], random.Random(2), balancer)
+    balancer = make_balancer("round_robin", backends[1:], random.Random(2), balancer)
     served = Counter(backend.key for backend in first + serve(balancer, 80))
 
     assert max(served[one.key] / one.weight for one in backends[1:]) <= 2
@@ -279,12 +281,12 @@ def test_swap_of_a_large_pool_preserves_turns() -> None:
 )
 def test_next_backend_stays_next_after_a_swap(gone: str, joins: str, then: str) -> None:
     backends = backends_of("a b c")
-    balancer = make("round_robin", backends, random.Random(1))
+    balancer = make_balancer("round_robin", backends, random.Random(1))
     while serve(balancer, 1)[0].key != "a":
         pass
 
     after = [backend for backend in backends if backend.key != gone] + backends_of(joins)
-    balancer = make("round_robin", after, random.Random(1), balancer)
+    balancer = make_balancer("round_robin", after, random.Random(1), balancer)
 
     assert names(serve(balancer, 3)) == then
 
@@ -292,9 +294,9 @@ def test_next_backend_stays_next_after_a_swap(gone: str, joins: str, then: str) 
 @pytest.mark.parametrize("policy", ["round_robin", "hash"])
 def test_weight_changed_in_place_applies_after_a_swap(policy: str) -> None:
     backends = backends_of("a b")
-    before = make(policy, backends, random.Random(1))
+    before = make_balancer(policy, backends, random.Random(1))
     backends[0].weight = 9
-    balancer = make(policy, backends, random.Random(1), before)
+    balancer = make_balancer(policy, backends, random.Random(1), before)
 
     served = Counter(backend.key for backend in serve(balancer, 10_000))
 
@@ -303,6 +305,8 @@ def test_weight_changed_in_place_applies_after_a_swap(policy: str) -> None:
 
 @pytest.mark.parametrize("policy", sorted(set(POLICIES) - {"hash"}))
 def test_workers_start_with_different_backends(policy: str) -> None:
-    starts = {serve(make(policy, many(10), random.Random(seed)), 1)[0].key for seed in range(40)}
+    starts = {
+        serve(make_balancer(policy, many(10), random.Random(seed)), 1)[0].key for seed in range(40)
+    }
 
     assert len(starts) > 5

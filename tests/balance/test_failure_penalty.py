@@ -8,25 +8,25 @@ from heapq import heappop, heappush
 import pytest
 
 from balance.backends import Backend, backends_of, begin
-from lb.balance import make
-from lb.balance.failure_penalty import KEPT_S, KEPT_S_MAX, FailedPlaces
+from lb.balance import make_balancer
+from lb.balance.failure_penalty import HOLD_S, HOLD_S_MAX, FailurePenalty
 
 
 def test_failed_request_holds_its_slot_for_one_to_two_periods() -> None:
-    places = FailedPlaces()
-    places.keep(1, 0.0)
-    assert [places.free(0, KEPT_S * at) for at in (0.9, 1.0, 1.9, 2.0)] == [0, 0, 0, 1]
+    places = FailurePenalty()
+    places.add_failure(1, 0.0)
+    assert [places.release_expired(0, HOLD_S * at) for at in (0.9, 1.0, 1.9, 2.0)] == [0, 0, 0, 1]
     assert places.count == 0
 
 
-@pytest.mark.parametrize(("in_a_row", "span"), [(4, 1.0), (10**6, KEPT_S_MAX)])
+@pytest.mark.parametrize(("in_a_row", "span"), [(4, 1.0), (10**6, HOLD_S_MAX)])
 def test_consecutive_failures_hold_slots_longer(in_a_row: int, span: float) -> None:
-    places = FailedPlaces()
-    places.keep(in_a_row, 0.0)
-    assert not places.free(in_a_row, span * 1.01)
-    places.keep(in_a_row, span * 1.5)
-    assert not places.free(in_a_row, span * 1.9)
-    assert places.free(in_a_row, span * 2.1) == 1
+    places = FailurePenalty()
+    places.add_failure(in_a_row, 0.0)
+    assert not places.release_expired(in_a_row, span * 1.01)
+    places.add_failure(in_a_row, span * 1.5)
+    assert not places.release_expired(in_a_row, span * 1.9)
+    assert places.release_expired(in_a_row, span * 2.1) == 1
     assert places.count == 1
 
 
@@ -36,12 +36,12 @@ def test_fast_failing_backend_gets_no_more_than_its_share(policy: str, seconds: 
     """30 clients send continuously; one backend fails immediately while the others are slower."""
     backends = backends_of("bad good better")
     bad = backends[0]
-    balancer = make(policy, backends, random.Random(3))
-    places, failed = FailedPlaces(), 0
+    balancer = make_balancer(policy, backends, random.Random(3))
+    places, failed = FailurePenalty(), 0
     ends: list[tuple[float, int, Backend | None]] = [(0.0, number, None) for number in range(30)]
     for number in range(6000):
         now, _, done = heappop(ends)
-        if places.count and (freed := places.free(failed, now)):
+        if places.count and (freed := places.release_expired(failed, now)):
             bad.in_flight -= freed
             balancer.on_request_end(bad)
         if done is not None:
@@ -53,7 +53,7 @@ def test_fast_failing_backend_gets_no_more_than_its_share(policy: str, seconds: 
         begin(balancer, picked)
         if picked is bad:
             failed += 1
-            places.keep(failed, now)
+            places.add_failure(failed, now)
             balancer.observe(bad, max(seconds, bad.latency), now)
         heappush(
             ends, (now + 0.001, number, None) if picked is bad else (now + seconds, number, picked)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.balance.health import JITTER, UNDECIDED_INTERVAL_S, Checkup, eligible
+from lb.balance.health import JITTER, UNDECIDED_INTERVAL_S, HealthState, eligible_endpoints
 from lb.model import Health, State
 
 # --- Checkup: + is a passed check, - a failed one; the status after each ----------------------
@@ -36,7 +36,7 @@ LETTERS = {
     ],
 )
 def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdicts: str) -> None:
-    checkup = Checkup(rise=2, fall=3, state=start)
+    checkup = HealthState(rise=2, fall=3, state=start)
     got = ""
     for now, check in enumerate(checks):
         before = checkup.state
@@ -68,7 +68,7 @@ def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdict
 def test_checks_are_faster_during_a_status_transition(
     start: Health, checks: str, hurries: bool
 ) -> None:
-    checkup = Checkup(rise=2, fall=3, state=start)
+    checkup = HealthState(rise=2, fall=3, state=start)
     for check in checks:
         checkup.record(check == "+", "", 0.0)
 
@@ -90,19 +90,19 @@ def test_checks_are_faster_during_a_status_transition(
 def test_checkup_state_survives_serialization(
     checks: list[bool], more: list[bool], rise: int, fall: int
 ) -> None:
-    checkup = Checkup(rise, fall)
+    checkup = HealthState(rise, fall)
     for ok in checks:
         checkup.record(ok, "first", 1.0)
 
-    again = Checkup.from_plain(json.loads(json.dumps(checkup.to_plain())), rise, fall)
+    again = HealthState.from_dict(json.loads(json.dumps(checkup.to_dict())), rise, fall)
 
     for ok in more:
         assert again.record(ok, "then", 2.0) is checkup.record(ok, "then", 2.0)
-    assert again.to_plain() == checkup.to_plain()
+    assert again.to_dict() == checkup.to_dict()
 
 
 def test_lowered_threshold_applies_at_the_next_check() -> None:
-    checkup = Checkup(rise=2, fall=10, state=Health.HEALTHY)
+    checkup = HealthState(rise=2, fall=10, state=Health.HEALTHY)
     for _ in range(5):
         checkup.record(False, "", 0.0)
     checkup.fall = 3
@@ -130,7 +130,7 @@ HEALTHS = {
 }
 
 
-def judged(text: str) -> list[tuple[Endpoint, Health]]:
+def health_changes(text: str) -> list[tuple[Endpoint, Health]]:
     """Parse `a=up b*2=bad c/draining=up d+=new`: weight, state, and + for a backup."""
     made = []
     for word in text.split():
@@ -202,7 +202,7 @@ PANIC = " PANIC"
     ],
 )
 def test_eligible_backends(endpoints: str, taking: str) -> None:
-    chosen, panicking = eligible(judged(endpoints), 0.3)
+    chosen, panicking = eligible_endpoints(health_changes(endpoints), 0.3)
 
     assert " ".join(one.name for one in chosen) + (PANIC if panicking else "") == taking
 
@@ -222,10 +222,10 @@ def test_eligible_backends(endpoints: str, taking: str) -> None:
 def test_backend_in_use_stays_eligible_until_its_first_check(
     endpoints: str, before: str, taking: str
 ) -> None:
-    pool = judged(endpoints)
+    pool = health_changes(endpoints)
     in_use = [one for one, _ in pool if one.name in before.split()]
 
-    chosen, panicking = eligible(pool, 0.3, (), in_use)
+    chosen, panicking = eligible_endpoints(pool, 0.3, (), in_use)
 
     assert " ".join(one.name for one in chosen) + (PANIC if panicking else "") == taking
 
@@ -235,7 +235,7 @@ def test_backend_in_use_stays_eligible_until_its_first_check(
     [("a=bad b=bad", ""), ("a=up b=bad c=bad d=bad", "a"), ("a=bad b+=bad", ""), ("a=new", "a")],
 )
 def test_without_panic_health_is_never_ignored(endpoints: str, taking: str) -> None:
-    chosen, panicking = eligible(judged(endpoints), 0.0)
+    chosen, panicking = eligible_endpoints(health_changes(endpoints), 0.0)
 
     assert not panicking
     assert " ".join(one.name for one in chosen) == taking
@@ -254,7 +254,7 @@ def test_eligibility_is_not_quadratic_in_ejected_backends() -> None:
 
     pool = [(Counted(str(at), 1, State.ACTIVE, False), Health.HEALTHY) for at in range(1_000)]
 
-    chosen, _ = eligible(pool, 0.3, [one for one, _ in pool[::2]])
+    chosen, _ = eligible_endpoints(pool, 0.3, [one for one, _ in pool[::2]])
 
     assert len(chosen) == 500
     assert Counted.compared < 10_000
@@ -279,7 +279,7 @@ def test_eligibility_invariants(some: list[tuple[int, State, bool, Health]], pan
     ]
     health_of = dict(pool)
 
-    chosen, panicking = eligible(pool, panic)
+    chosen, panicking = eligible_endpoints(pool, panic)
 
     assert all(one.state is State.ACTIVE and one.weight for one in chosen)
     assert [one for one, _ in pool if one in chosen] == chosen  # in the order given

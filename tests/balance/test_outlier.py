@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from lb.balance.outlier import (
     EJECT_MAX_S,
-    FORGIVEN_S,
+    EJECTION_RESET_S,
     JITTER,
-    TRIAL_PATIENCE_S,
+    TRIAL_DELAY_S,
     Ejection,
     Ejections,
+    ejection_refusal,
     is_outlier,
-    why_not,
 )
 from lb.model import Outlier
 
@@ -71,7 +71,7 @@ def test_zero_errors_disables_detection() -> None:
 )
 def test_ejection_limits(pool: str, ejected: str, share: float, words: str) -> None:
     well = {name.rstrip("-"): not name.endswith("-") for name in pool.split()}
-    assert why_not("a", well, ejected.split(), share) == words
+    assert ejection_refusal("a", well, ejected.split(), share) == words
 
 
 def eject(ejections: Ejections, now: float, *, jitter: random.Random = NO_JITTER) -> Ejection:
@@ -103,11 +103,11 @@ def test_a_late_report_changes_nothing() -> None:
 def test_ejection_count_is_kept_until_it_expires() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
-    assert ejections.end("a", 10.0) is not None
+    assert ejections.uneject("a", 10.0) is not None
     assert eject(ejections, 20.0).times == 2
-    ejections.end("a", 40.0)
-    assert eject(ejections, 40.0 + FORGIVEN_S).times == 1
-    assert ejections.end("b", 50.0) is None
+    ejections.uneject("a", 40.0)
+    assert eject(ejections, 40.0 + EJECTION_RESET_S).times == 1
+    assert ejections.uneject("b", 50.0) is None
 
 
 def test_failed_trial_ejects_again_regardless_of_the_cap() -> None:
@@ -122,29 +122,29 @@ def test_failed_trial_ejects_again_regardless_of_the_cap() -> None:
 
 def test_reporting_worker_runs_the_first_trial() -> None:
     made = eject(Ejections(), 0.0)
-    assert not made.trial_due(0, 9.9)
-    assert made.trial_due(0, 10.0)
-    assert not made.trial_due(1, 10.0)
-    assert made.trial_due(1, 10.0 + TRIAL_PATIENCE_S)
+    assert not made.is_trial_due(0, 9.9)
+    assert made.is_trial_due(0, 10.0)
+    assert not made.is_trial_due(1, 10.0)
+    assert made.is_trial_due(1, 10.0 + TRIAL_DELAY_S)
 
 
 def test_ejections_survive_serialization() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
-    ejections.end("a", 10.0)
+    ejections.uneject("a", 10.0)
     eject(ejections, 11.0)
-    again = Ejections.from_plain(ejections.to_plain())
-    assert again.standing == ejections.standing
-    again.end("a", 31.0)
+    again = Ejections.from_dict(ejections.to_dict())
+    assert again.active == ejections.active
+    again.uneject("a", 31.0)
     assert eject(again, 32.0).times == 3
 
 
 def test_removed_backends_are_forgotten() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
-    assert not ejections.keep({"a", "b"})
-    assert ejections.keep({"b"})
-    assert ejections.standing == {}
+    assert not ejections.retain({"a", "b"})
+    assert ejections.retain({"b"})
+    assert ejections.active == {}
     assert eject(ejections, 1.0).times == 1
 
 
@@ -164,14 +164,14 @@ def test_ejection_cap_holds_and_one_backend_remains(
     for address, what, later in events:
         now += later
         if what == "end":
-            ejections.end(address, now)
+            ejections.uneject(address, now)
             continue
         made = ejections.eject(address, "connect", 0, rule=rule, pool=pool, now=now, rng=rng)
         if isinstance(made, Ejection) and made.since == now:
             seconds = made.until - now
             longest = min(rule.eject * made.times, EJECT_MAX_S)
             assert longest - 1e-6 <= seconds <= longest * (1 + JITTER) + 1e-6
-        out = ejections.standing
+        out = ejections.active
         assert len(out) <= max(1, int(share * len(pool) + 1e-9))
         assert not out or any(well and name not in out for name, well in pool.items())
         assert share or not out

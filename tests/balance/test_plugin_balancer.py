@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lb.balance import make
+from lb.balance import make_balancer
 from lb.plugin import Balancer
 
 
@@ -72,7 +72,7 @@ SOME = [One("a"), One("b"), One("c")]
 
 def picks(policy: type[Balancer[Any]] | None, count: int = 3) -> str:
     others = {} if policy is None else {"own": policy}
-    balancer = make("own", SOME, random.Random(1), None, others)
+    balancer = make_balancer("own", SOME, random.Random(1), None, others)
     return "".join(found.key for _ in range(count) if (found := balancer.pick()))
 
 
@@ -88,7 +88,7 @@ def test_round_robin_replaces_a_failing_or_missing_policy(
 
 
 def test_policy_cannot_exit_the_process() -> None:
-    balancer = make("own", SOME, random.Random(1), None, {"own": Exits})
+    balancer = make_balancer("own", SOME, random.Random(1), None, {"own": Exits})
     first = balancer.pick()
     assert first is not None
     balancer.on_request_start(first)
@@ -97,23 +97,23 @@ def test_policy_cannot_exit_the_process() -> None:
 
 def test_policy_cannot_pick_a_removed_backend() -> None:
     rng, others = random.Random(1), {"own": Remembers}
-    before = make("own", SOME, rng, None, others)
+    before = make_balancer("own", SOME, rng, None, others)
     assert before.pick() is SOME[0]
-    after = make("own", SOME[1:], rng, before, others)
+    after = make_balancer("own", SOME[1:], rng, before, others)
     assert {after.pick() for _ in range(4)} == {SOME[1], SOME[2]}
-    assert make("own", SOME, rng, after, others).pick() is SOME[0], "it is back"
+    assert make_balancer("own", SOME, rng, after, others).pick() is SOME[0], "it is back"
 
 
 def test_policy_cannot_pick_an_already_tried_backend() -> None:
-    balancer = make("own", SOME, random.Random(1), None, {"own": Stubborn})
+    balancer = make_balancer("own", SOME, random.Random(1), None, {"own": Stubborn})
     found = balancer.pick([SOME[0]])
     assert found is not None
     assert found.key != "a"
 
 
 def test_policy_state_survives_a_swap() -> None:
-    before = make("own", SOME, random.Random(1), None, {"own": Last})
-    after = make("own", SOME, random.Random(1), before, {"own": Last})
+    before = make_balancer("own", SOME, random.Random(1), None, {"own": Last})
+    after = make_balancer("own", SOME, random.Random(1), before, {"own": Last})
     assert after._own.kept == 1  # type: ignore[attr-defined]
-    other = make("own", SOME, random.Random(1), after, {"own": Stubborn})
+    other = make_balancer("own", SOME, random.Random(1), after, {"own": Stubborn})
     assert other._own.kept == 0  # type: ignore[attr-defined]

@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from balance.backends import Backend, backends_of, begin, end, many, names, serve, serve_at_once
-from lb.balance import Balancer, make
+from lb.balance import Balancer, make_balancer
 from lb.balance.least_requests import TURNS_SAVED_MAX
 from lb.balance.peak_ewma import DECAY_S
-from lb.balance.round_robin import lay_out_turns
-from lb.http.routing import pick_share
+from lb.balance.round_robin import smooth_schedule
+from lb.http.routing import pick_split_upstream
 from lb.model import Route
 
 # --- round_robin ------------------------------------------------------------------------------
@@ -32,11 +32,11 @@ from lb.model import Route
     ],
 )
 def test_round_robin_interleaves_by_weight(weights: list[int], turns: list[int]) -> None:
-    assert lay_out_turns(weights) == turns
+    assert smooth_schedule(weights) == turns
 
 
 def test_every_round_is_exact() -> None:
-    balancer = make("round_robin", backends_of("a=5 b=3 c=2"), random.Random(1))
+    balancer = make_balancer("round_robin", backends_of("a=5 b=3 c=2"), random.Random(1))
     turns = names(serve(balancer, 50)).split()
 
     for start in range(40):
@@ -45,7 +45,7 @@ def test_every_round_is_exact() -> None:
 
 def test_turns_of_a_tried_backend_go_to_the_others_in_order() -> None:
     backends = backends_of("a=5 b c")
-    balancer = make("round_robin", backends, random.Random(1))
+    balancer = make_balancer("round_robin", backends, random.Random(1))
 
     turns = names([balancer.pick(backends[:1]) for _ in range(6)])
 
@@ -53,7 +53,7 @@ def test_turns_of_a_tried_backend_go_to_the_others_in_order() -> None:
 
 
 def test_large_weights_are_interleaved_without_a_full_schedule() -> None:
-    balancer = make("round_robin", backends_of("a=1000 b=999 c=998"), random.Random(1))
+    balancer = make_balancer("round_robin", backends_of("a=1000 b=999 c=998"), random.Random(1))
     turns = serve(balancer, 3000)
 
     for begin_ in range(0, 2990, 10):
@@ -75,13 +75,13 @@ def test_least_requests_picks_the_least_loaded_backend(
     backends = many(len(start))
     for backend, in_flight in zip(backends, start, strict=True):
         backend.in_flight = in_flight
-    balancer = make("least_requests", backends, random.Random(seed))
+    balancer = make_balancer("least_requests", backends, random.Random(seed))
     for act in acts:
         backend = backends[act % len(backends)]
         if act % 2 and backend.in_flight:
             end(balancer, backend)
         elif act % 5 == 0:
-            balancer = make("least_requests", backends, random.Random(act), balancer)
+            balancer = make_balancer("least_requests", backends, random.Random(act), balancer)
         elif act % 7 == 0:
             begin(balancer, backend)  # A request that this pick did not cause.
         else:
@@ -99,7 +99,7 @@ def test_least_requests_picks_the_least_loaded_backend(
 def test_slow_backend_gets_traffic_in_proportion_to_its_speed() -> None:
     backends = backends_of("slow b c")
     served = serve_at_once(
-        make("least_requests", backends, random.Random(1)),
+        make_balancer("least_requests", backends, random.Random(1)),
         12,
         6000,
         lambda backend: 0.2 if backend.key == "slow" else 1.0,
@@ -110,7 +110,7 @@ def test_slow_backend_gets_traffic_in_proportion_to_its_speed() -> None:
 
 def test_stalled_backend_gets_no_burst_after_recovery() -> None:
     backends = backends_of("stuck b c")
-    balancer = make("least_requests", backends, random.Random(1))
+    balancer = make_balancer("least_requests", backends, random.Random(1))
     for _ in range(5):
         begin(balancer, backends[0])
     serve(balancer, 1000)
@@ -128,7 +128,7 @@ def test_stalled_backend_gets_no_burst_after_recovery() -> None:
 @pytest.mark.parametrize("policy", ["two_choices", "peak_ewma", "least_requests"])
 def test_busy_backends_are_skipped(policy: str) -> None:
     backends = backends_of("busy idle")
-    balancer = make(policy, backends, random.Random(1))
+    balancer = make_balancer(policy, backends, random.Random(1))
     for backend in backends:
         begin(balancer, backend)
         end(balancer, backend)
@@ -142,7 +142,7 @@ def test_two_choices_keeps_queues_short() -> None:
     """With 200 concurrent requests on 20 backends, the busiest has about 11; random gives 20."""
     backends = many(20)
     busiest = 0
-    balancer = make("two_choices", backends, random.Random(1))
+    balancer = make_balancer("two_choices", backends, random.Random(1))
     rng = random.Random(2)
     running: list[Backend] = []
     for _ in range(5000):
@@ -159,7 +159,7 @@ def test_two_choices_keeps_queues_short() -> None:
 
 def peak(weights: str) -> tuple[list[Backend], Balancer[Backend]]:
     backends = backends_of(weights)
-    return backends, make("peak_ewma", backends, random.Random(1))
+    return backends, make_balancer("peak_ewma", backends, random.Random(1))
 
 
 def test_latency_estimate_rises_immediately_and_decays_slowly() -> None:
@@ -223,7 +223,7 @@ def test_latencies_outlive_a_swap() -> None:
     balancer.observe(backends[1], 0.05, 100.0)
     balancer.observe(backends[2], 0.05, 100.0)
 
-    after = make("peak_ewma", backends, random.Random(2), balancer)
+    after = make_balancer("peak_ewma", backends, random.Random(2), balancer)
 
     assert {after.pick() for _ in range(50)} == {backends[1]}
 
@@ -243,7 +243,7 @@ KEYS = [b"10.1.%d.%d" % (n >> 8, n & 255) for n in range(5000)]
 
 
 def places(backends: Sequence[Backend]) -> dict[bytes, str]:
-    balancer = make("hash", backends, random.Random(1))
+    balancer = make_balancer("hash", backends, random.Random(1))
     found = {}
     for key in KEYS:
         picked = balancer.pick((), key)
@@ -295,9 +295,9 @@ def test_backend_order_does_not_affect_hashing() -> None:
 
 def test_reused_hash_table_maps_keys_like_a_new_one() -> None:
     backends = many(7, (1, 2))
-    before = make("hash", backends, random.Random(1))
+    before = make_balancer("hash", backends, random.Random(1))
     for some in (backends[::-1], backends[1:], [*backends, *backends_of("new=3")]):
-        balancer = make("hash", some, random.Random(1), before)
+        balancer = make_balancer("hash", some, random.Random(1), before)
 
         assert {key: balancer.pick((), key).key for key in KEYS} == places(some)  # type: ignore[union-attr]
 
@@ -310,7 +310,7 @@ def test_a_name_keeps_its_keys_at_a_new_address() -> None:
 
 def test_endpoints_of_one_name_share_its_keys() -> None:
     endpoints = [Backend("web", address=f"10.0.0.{n}:80") for n in range(1, 4)]
-    balancer = make("hash", endpoints, random.Random(1))
+    balancer = make_balancer("hash", endpoints, random.Random(1))
 
     served = Counter(balancer.pick((), key) for key in KEYS)
 
@@ -330,7 +330,7 @@ def names_of_first(found: dict[bytes, str]) -> str:
 
 def test_a_retry_goes_to_the_same_other_backend() -> None:
     backends = many(6)
-    balancer = make("hash", backends, random.Random(1))
+    balancer = make_balancer("hash", backends, random.Random(1))
     for key in KEYS[:200]:
         first = balancer.pick((), key)
         assert first is not None
@@ -340,8 +340,8 @@ def test_a_retry_goes_to_the_same_other_backend() -> None:
 def test_clients_of_a_small_split_reach_all_backends() -> None:
     """A split and its balancer may hash the same key, so their hashes must be independent."""
     route = Route("r", split=(("canary", 0.02), ("rest", 0.98)))
-    clients = [key for key in KEYS if pick_share(route, key) == "canary"]
-    balancer = make("hash", many(4), random.Random(1))
+    clients = [key for key in KEYS if pick_split_upstream(route, key) == "canary"]
+    balancer = make_balancer("hash", many(4), random.Random(1))
 
     served = Counter(balancer.pick((), key) for key in clients)
 
@@ -351,7 +351,7 @@ def test_clients_of_a_small_split_reach_all_backends() -> None:
 
 
 def test_requests_without_a_key_are_spread() -> None:
-    balancer = make("hash", many(3), random.Random(1))
+    balancer = make_balancer("hash", many(3), random.Random(1))
 
     served = Counter(balancer.pick() for _ in range(3000))
 

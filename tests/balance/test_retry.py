@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from lb.balance.retry import (
-    DEATHS_S,
-    RETRIES_AT_LEAST,
+    BURST_INTERVAL_S,
+    RETRIES_MIN,
     Failure,
     RetryBudget,
-    TryAgain,
-    judge,
+    RetryDecision,
+    decide_retry,
     may_retry,
 )
 
@@ -34,7 +34,7 @@ def test_retry_decision_for_every_case(
     failure: Failure, wrote: bool, idempotent: bool, replayable: bool, begun: bool
 ) -> None:
     allowed = may_retry(
-        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, begun=begun
+        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=begun
     )
 
     if begun or not replayable or failure in NEVER:
@@ -49,8 +49,8 @@ def test_retry_decision_for_every_case(
 def retries(budget: RetryBudget, active: int, now: float) -> int:
     """Count the retries that the budget allows at `now`."""
     allowed = 0
-    while budget.allows(active, now):
-        budget.take()
+    while budget.allows_retry(active, now):
+        budget.acquire()
         allowed += 1
     return allowed
 
@@ -62,38 +62,40 @@ def test_budget_is_a_fraction_with_a_minimum() -> None:
 
     assert retries(budget, 100, 1.0) == 20
     budget.retrying = 0
-    assert retries(budget, 5, 1.0) == RETRIES_AT_LEAST
+    assert retries(budget, 5, 1.0) == RETRIES_MIN
 
 
 def test_all_in_flight_requests_may_be_retried_once_per_period() -> None:
     budget = RetryBudget(0.2)
 
     assert retries(budget, 100, 0.0) == 100
-    assert retries(budget, 100, DEATHS_S - 1) == 0
-    assert retries(budget, 100, DEATHS_S) == 100
+    assert retries(budget, 100, BURST_INTERVAL_S - 1) == 0
+    assert retries(budget, 100, BURST_INTERVAL_S) == 100
 
 
 @pytest.mark.parametrize(
     ("ends", "attempts", "answer"),
     [
-        (["backend_refused"], 2, TryAgain.YES),
-        (["backend_refused"], 1, TryAgain.ELSEWHERE),
-        (["backend_refused", "backend_refused"], 2, TryAgain.ELSEWHERE),
-        (["backend_refused"] * 16, 2, TryAgain.NO),
-        (["backend_reset", "backend_reset"], 2, TryAgain.NO),
-        (["backend_stale"], 1, TryAgain.FREE),
-        (["backend_refused", "backend_stale"], 2, TryAgain.FREE),
-        (["backend_stale", "backend_stale"], 2, TryAgain.YES),
-        (["backend_stale", "backend_refused"], 2, TryAgain.YES),
-        (["backend_stale", "backend_reset", "backend_reset"], 2, TryAgain.NO),
-        (["backend_timeout"], 9, TryAgain.NO),
+        (["backend_refused"], 2, RetryDecision.YES),
+        (["backend_refused"], 1, RetryDecision.ELSEWHERE),
+        (["backend_refused", "backend_refused"], 2, RetryDecision.ELSEWHERE),
+        (["backend_refused"] * 16, 2, RetryDecision.NO),
+        (["backend_reset", "backend_reset"], 2, RetryDecision.NO),
+        (["backend_stale"], 1, RetryDecision.FREE),
+        (["backend_refused", "backend_stale"], 2, RetryDecision.FREE),
+        (["backend_stale", "backend_stale"], 2, RetryDecision.YES),
+        (["backend_stale", "backend_refused"], 2, RetryDecision.YES),
+        (["backend_stale", "backend_reset", "backend_reset"], 2, RetryDecision.NO),
+        (["backend_timeout"], 9, RetryDecision.NO),
     ],
 )
 def test_attempts_are_counted_but_one_stale_connection_is_free(
-    ends: list[str], attempts: int, answer: TryAgain
+    ends: list[str], attempts: int, answer: RetryDecision
 ) -> None:
     failure = Failure(ends[-1])
 
-    got = judge(failure, ends, attempts, wrote=False, idempotent=True, replayable=True, begun=False)
+    got = decide_retry(
+        failure, ends, attempts, wrote=False, idempotent=True, replayable=True, responded=False
+    )
 
     assert got is answer

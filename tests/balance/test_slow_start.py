@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.balance.slow_start import STEPS, steps_of, warm_weights
+from lb.balance.slow_start import STEPS, ramp_step, slow_start_weights
 
 
 @pytest.mark.parametrize(
     ("age", "steps"), [(0.0, 2), (2.9, 2), (3.0, 2), (5.0, 3), (15.0, 10), (29.9, 19), (31.0, 20)]
 )
 def test_weight_ramps_up_from_a_tenth(age: float, steps: int) -> None:
-    assert steps_of(age, 30.0) == steps
+    assert ramp_step(age, 30.0) == steps
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_weight_ramps_up_from_a_tenth(age: float, steps: int) -> None:
 def test_weights_during_slow_start(
     weights: list[int], ages: dict[int, float], warm: list[int], warming: bool
 ) -> None:
-    assert warm_weights(weights, ages, 30.0) == (warm, warming)
+    assert slow_start_weights(weights, ages, 30.0) == (warm, warming)
 
 
 Pool = st.lists(st.integers(0, 1000), min_size=1, max_size=20)
@@ -42,7 +42,7 @@ def test_ramped_weight_never_exceeds_the_configured_weight(
     weights: list[int], ages: dict[int, float], window: float
 ) -> None:
     ages = {index: age for index, age in ages.items() if index < len(weights)}
-    warm, _ = warm_weights(weights, ages, window)
+    warm, _ = slow_start_weights(weights, ages, window)
     for index, (weight, given_now) in enumerate(zip(weights, warm, strict=True)):
         assert given_now <= weight * STEPS
         assert bool(given_now) is bool(weight)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from simulator.histories import Call, Effect, End, History, Kind, Value
 from simulator.revisions import check_revisions, initial
-from simulator.wing_gong import STEPS_MAX, Verdict, check, step_key
+from simulator.wing_gong import STEPS_MAX, CheckResult, check, step_key
 
 CALLS_OF_A_KEY_MAX = 250  # The most that the search can handle.
 
@@ -38,7 +38,7 @@ class Watched:
     told: list[Told] = field(default_factory=list)
 
 
-def judge(
+def find_violations(
     history: History, watched: Sequence[Watched], newest: int, steps_max: int = STEPS_MAX
 ) -> list[str]:
     """Return all violations. `newest` is the cluster's final revision."""
@@ -58,9 +58,9 @@ def judge(
         mine = [(r, call) for r, call in effects if upstream_of(call.key) == upstream]
         wrong += _check_upstream(part, mine)
     for key, some in history.by_key().items():
-        verdict = check(some, initial(key), step_unseen, steps_max)
-        if verdict is not Verdict.LINEARIZABLE:
-            wrong.append(f"{key}: {len(some)} calls: {verdict.value}")
+        result = check(some, initial(key), step_unseen, steps_max)
+        if result is not CheckResult.LINEARIZABLE:
+            wrong.append(f"{key}: {len(some)} calls: {result.value}")
     return wrong
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from chaos.proxy import Link, Proxy
-from e2e.cluster_harness import Group, Instance, stopped
+from e2e.cluster_harness import Cluster, Instance, suspended
 
 Strike = Callable[["Scene"], AbstractContextManager[None]]
 
@@ -41,20 +41,20 @@ class Wires(Protocol):
 class Scene:
     """The targets of faults. `fired` counts the faults that found a target."""
 
-    group: Group
+    group: Cluster
     proxy: Wires
     rng: random.Random
     fired: Counter[str]
 
     def anyone(self) -> Instance:
         """Return a random running instance."""
-        return self.rng.choice([each for each in self.group if each.runs])
+        return self.rng.choice([each for each in self.group if each.is_running])
 
     def leader(self) -> Instance:
         """Return the leader that any instance reports, or else a random instance."""
         for instance in self.group:
             with contextlib.suppress(OSError, http.client.HTTPException, ValueError, KeyError):
-                if instance.runs and instance.status()["role"] == "leader":
+                if instance.is_running and instance.status()["role"] == "leader":
                     return instance
         return self.anyone()
 
@@ -193,7 +193,7 @@ def hold_the_leader(scene: Scene) -> Iterator[None]:
     """Pause the leader, so that it resumes with outdated state."""
     with contextlib.ExitStack() as stack:
         for pid in scene.leader().children("controller"):
-            stack.enter_context(stopped(pid))
+            stack.enter_context(suspended(pid))
         yield
 
 
@@ -202,7 +202,7 @@ def hold_anyone(scene: Scene) -> Iterator[None]:
     """Pause a random controller."""
     with contextlib.ExitStack() as stack:
         for pid in scene.anyone().children("controller"):
-            stack.enter_context(stopped(pid))
+            stack.enter_context(suspended(pid))
         yield
 
 
@@ -226,7 +226,7 @@ def hand_over(scene: Scene) -> Iterator[None]:
 @contextlib.contextmanager
 def kill_two(scene: Scene) -> Iterator[None]:
     """Kill two instances: nothing can be written until one is back."""
-    two = scene.rng.sample([each for each in scene.group if each.runs], 2)
+    two = scene.rng.sample([each for each in scene.group if each.is_running], 2)
     with _killed(two[0]), _killed(two[1]):
         yield
 

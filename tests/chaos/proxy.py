@@ -32,7 +32,7 @@ SOCK_DIAG, BY_FAMILY, REQUEST, INODE_AT = 4, 20, 1, 84  # Of linux/inet_diag.h.
 HELD_BYTES_MAX = 4 << 20  # Buffer limit per connection and direction; reading then pauses.
 CHUNK_BYTES = 64 << 10
 SWAP_WITHIN = 1.0  # Seconds that a record waits for another to overtake it.
-ANYBODY = "*"  # A connecting process that exited before it was identified.
+UNKNOWN_PEER = "*"  # A connecting process that exited before it was identified.
 PATIENCE = 60.0
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class Link:
 
 class Proxy:
     """
-    The network of one cluster whose members run in `folder`. It has its own thread.
+    The network of one cluster whose members run in `directory`. It has its own thread.
 
     `fired` counts faults that affected traffic, because cutting an unused link tests nothing. Call
     `expect` before the instances start, since it returns the addresses for their configs.
@@ -68,7 +68,7 @@ class Proxy:
     def __init__(self, folder: Path, seed: int = 0) -> None:
         self.fired: Counter[str] = Counter()
         self.dialled: Counter[tuple[str, str]] = Counter()  # Connections per member pair.
-        self.folder = folder
+        self.directory = folder
         self._rng = random.Random(seed)
         self._closing = False
         self._links: dict[tuple[str, str], Link] = {}
@@ -258,7 +258,7 @@ class _Passage:
     """One proxied connection: its two members and a `_Way` for each direction."""
 
     def __init__(self, proxy: Proxy, to: str, target: tuple[str, int], dialer: _End) -> None:
-        self.frm = ANYBODY
+        self.frm = UNKNOWN_PEER
         self.to = to
         self._proxy = proxy
         self._target = target
@@ -269,7 +269,7 @@ class _Passage:
         """Forward bytes until either side closes."""
         dialer = self._dialer.writer
         (_, at), (_, port) = map(dialer.get_extra_info, ("sockname", "peername"))
-        self.frm = who_dialled(port, at, self._proxy.folder)
+        self.frm = who_dialled(port, at, self._proxy.directory)
         self._proxy.dialled[self.frm, self.to] += 1
         out = self._proxy.link(self.frm, self.to)
         # Wait for the link, so that an unreachable target sees no connection.
@@ -419,7 +419,7 @@ def who_dialled(port: int, at: int, folder: Path) -> str:
             own = (process / "cwd").readlink()
             if own.parent == folder and sought in links_in(process / "fd"):
                 return own.name
-    return ANYBODY
+    return UNKNOWN_PEER
 
 
 def links_in(folder: Path) -> set[str]:

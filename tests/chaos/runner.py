@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
 
-from chaos.checkers import judge
+from chaos.checkers import find_violations
 from chaos.clients import REST_SECONDS, UPSTREAMS, Client, Notes, Watcher
 from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, Deck, Scene
 from chaos.proxy import Proxy
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import until
 
 CLIENTS = 8
@@ -66,17 +66,17 @@ class Crowd:
 
     def __init__(
         self,
-        group: Group,
+        group: Cluster,
         seed: int,
         *,
         calls_max: int = 1 << 40,
         consistent: bool = True,
         rest: float = REST_SECONDS,
     ) -> None:
-        desks = [(each.name, each.desk) for each in group]
+        desks = [(each.name, each.admin_endpoint) for each in group]
         self.notes = Notes(seed, calls_max)
         self._group = group
-        group.everywhere(knows_its_upstreams, "what the files say has been decided")
+        group.wait_on_all(knows_its_upstreams, "what the files say has been decided")
         start = group.leader().status()["revision"] + 1
         self._clients = [
             Client(number, desks, self.notes, consistent=consistent, rest=rest)
@@ -105,13 +105,15 @@ class Crowd:
         waiting = [client.name for client in self._clients if client.is_alive()]
         wrong = [f"{name} has no response yet" for name in waiting]
         newest = self._group.leader().status()["revision"]
-        with contextlib.suppress(AssertionError):  # `judge` reports missing events.
+        with contextlib.suppress(AssertionError):  # `find_violations` reports missing events.
             until(lambda: all(each.newest >= newest for each in self._watchers), "all told")
         for watcher in self._watchers:
             watcher.finish()
         for watcher in self._watchers:
             watcher.join(CALM_SECONDS)
-        wrong += judge(self.notes.history, [each.watched for each in self._watchers], newest)
+        wrong += find_violations(
+            self.notes.history, [each.watched for each in self._watchers], newest
+        )
         for watcher in self._watchers:
             wrong += watcher.surprises
             self.notes.counts.update({f"watch {how}": n for how, n in watcher.resumed.items()})
@@ -121,7 +123,7 @@ class Crowd:
 class Lookout(threading.Thread):
     """Continuously polls all instances for the current leader."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Cluster) -> None:
         super().__init__(name="lookout", daemon=True)
         self.leaders: dict[int, str] = {}
         self.wrong: list[str] = []
@@ -174,7 +176,7 @@ def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outc
         try:
             _strike(scene, crowd.notes, lookout, goal)
             restart_the_ended(group)
-            group.formed()
+            group.wait_formed()
             group.leader()
             wrong = crowd.finish()
         finally:
@@ -197,12 +199,12 @@ def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outc
 @contextlib.contextmanager
 def behind_a_bad_network(
     folder: Path, seed: int, before: Path | None = None
-) -> Iterator[tuple[Group, Proxy]]:
+) -> Iterator[tuple[Cluster, Proxy]]:
     """Run a group of three whose members reach each other through a proxy only."""
     with contextlib.ExitStack() as stack:
         proxy = Proxy(folder, seed)
         stack.callback(proxy.close)
-        group = Group(folder, CONFIG, network=proxy)
+        group = Cluster(folder, CONFIG, network=proxy)
         if before is not None:
             group["b"].environ = {"PYTHONPATH": str(before)}
         stack.callback(group.end)
@@ -250,9 +252,9 @@ def knows_its_upstreams(instance: Instance) -> bool:
     return len(shown) >= len(UPSTREAMS) and all(each["revision"] for each in shown)
 
 
-def restart_the_ended(group: Group) -> None:
+def restart_the_ended(group: Cluster) -> None:
     """Restart instances that exited after a kill during startup, as a service manager would."""
     for instance in group:
-        if not instance.runs:
+        if not instance.is_running:
             instance.end()
             instance.launch()

@@ -16,7 +16,7 @@ import pytest
 from chaos.disks import Power
 from chaos.proxy import Proxy
 from chaos.runner import CONFIG, FAULTS, Crowd, Goal, Outcome, behind_a_bad_network, run
-from e2e.cluster_harness import Group
+from e2e.cluster_harness import Cluster
 from e2e.harness import until
 from versions.record import archives, unpacked
 
@@ -63,7 +63,7 @@ class Rack:
 
     def __init__(self, folder: Path) -> None:
         self.power = {name: Power(folder / f"power-{name}") for name in "abc"}
-        self.group = Group(folder, CONFIG)
+        self.group = Cluster(folder, CONFIG)
         for instance in self.group:
             instance.environ = self.power[instance.name].environ()
         self.lies = False
@@ -140,7 +140,7 @@ def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     assert "not linearizable" in wrong
 
 
-def cut_off(group: Group, proxy: Proxy) -> None:
+def cut_off(group: Cluster, proxy: Proxy) -> None:
     """Isolate a follower, so that its state becomes stale without it noticing."""
     victim = group.followers()[0]
     proxy.isolate(victim.name, [each.name for each in group if each is not victim])

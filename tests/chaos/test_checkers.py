@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from chaos.checkers import Told, Watched, judge, note_of
+from chaos.checkers import Told, Watched, find_violations, note_of
 from chaos.clients import read_frame
 from simulator.histories import NEVER, Call, End, History, Kind
 
@@ -52,8 +52,8 @@ class Group:
     def watched(self, count: int = 2) -> list[Watched]:
         return [Watched(f"w{number}", FIRST, list(self.told)) for number in range(count)]
 
-    def judged(self) -> list[str]:
-        return judge(self.history, self.watched(), self.revision)
+    def violations(self) -> list[str]:
+        return find_violations(self.history, self.watched(), self.revision)
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def group() -> Group:
 
 
 def test_correct_history_passes(group: Group) -> None:
-    assert group.judged() == []
+    assert group.violations() == []
 
 
 def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: Group) -> None:
@@ -79,7 +79,7 @@ def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: Group) -> N
     never = Call(9, 999, Kind.PUT, "u0/10.9.0.0:80", group.now + 1, 999)
     group.history.calls.append(never)
     group.call(Kind.READ, "u0/10.9.0.0:80")
-    assert group.judged() == []
+    assert group.violations() == []
 
 
 def test_stale_read_is_reported(group: Group) -> None:
@@ -88,7 +88,7 @@ def test_stale_read_is_reported(group: Group) -> None:
     group.call(Kind.PUT, key)
     after = group.call(Kind.READ, key)
     after.value, after.revision = before.value, before.revision
-    wrong = "\n".join(group.judged())
+    wrong = "\n".join(group.violations())
     assert "went back in time" in wrong
     assert f"{key}: " in wrong  # The search without revisions also detects it.
 
@@ -101,7 +101,7 @@ def test_lost_write_is_reported(group: Group) -> None:
     group.told.pop()
     group.values[key] = kept
     group.call(Kind.READ, key)
-    wrong = "\n".join(group.judged())
+    wrong = "\n".join(group.violations())
     assert "no watcher received it" in wrong
     assert "not linearizable" in wrong
 
@@ -144,7 +144,7 @@ def test_corrupted_history_is_reported(
     group: Group, spoil: Callable[[Group], None], says: str
 ) -> None:
     spoil(group)
-    assert says in "\n".join(group.judged())
+    assert says in "\n".join(group.violations())
 
 
 def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> None:
@@ -152,18 +152,24 @@ def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> N
     told = bad.told
     bad.told = told[:5] + told[6:]
     assert f"received revision {FIRST + 6} instead of {FIRST + 5}" in "\n".join(
-        judge(group.history, [good, bad], group.revision)
+        find_violations(group.history, [good, bad], group.revision)
     )
     bad.told = told[:5] + told[4:]
-    assert "received revision" in "\n".join(judge(group.history, [good, bad], group.revision))
+    assert "received revision" in "\n".join(
+        find_violations(group.history, [good, bad], group.revision)
+    )
     bad.told = told[:-1]
-    assert "received events up to" in "\n".join(judge(group.history, [good, bad], group.revision))
+    assert "received events up to" in "\n".join(
+        find_violations(group.history, [good, bad], group.revision)
+    )
     bad.told = [*told[:-1], Told(told[-1].revision, "c9.9", ("u0/x",))]
-    assert "told in two ways" in "\n".join(judge(group.history, [good, bad], group.revision))
+    assert "told in two ways" in "\n".join(
+        find_violations(group.history, [good, bad], group.revision)
+    )
 
 
 def test_search_that_exceeds_its_limit_is_not_a_pass(group: Group) -> None:
-    wrong = judge(group.history, group.watched(), group.revision, steps_max=3)
+    wrong = find_violations(group.history, group.watched(), group.revision, steps_max=3)
     assert "too many steps" in "\n".join(wrong)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from admin_harness import Office, office_in
+from admin_harness import AdminHarness, admin_harness_in
 
 
 @pytest.fixture(autouse=True)
@@ -18,6 +18,6 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[Office]:
-    with office_in(tmp_path) as opened:
+def office(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_harness_in(tmp_path) as opened:
         yield opened

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from admin_harness import Office
+from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
 
 
-def run(*words: str, office: Office | None = None, **env: str) -> Result:
+def run(*words: str, office: AdminHarness | None = None, **env: str) -> Result:
     if office is not None:
         env["LB_ADMIN"] = office.address
     return CliRunner().invoke(lb, list(words), env=env, prog_name="lb")

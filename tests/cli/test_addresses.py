@@ -9,8 +9,13 @@ import pytest
 from fake_admin import fake_admin
 
 from cli.harness import run
-from lb.cli.admin_address import Named, foreign, named_by_config, named_in
-from lb.cli.admin_client import admin_address
+from lb.cli.admin_address import (
+    AdminEndpoint,
+    find_admin_endpoint,
+    read_admin_endpoint,
+    untrusted_file_reason,
+)
+from lb.cli.admin_client import normalize_admin_address
 
 
 @pytest.mark.parametrize(
@@ -33,14 +38,16 @@ def test_admin_address_is_read_from_a_config_file(
     path = tmp_path / "some.toml"
     path.write_text(text)
 
-    assert named_in(str(path)) == (Named(address) if address else None)
+    assert read_admin_endpoint(str(path)) == (AdminEndpoint(address) if address else None)
 
 
 def test_config_with_tls_supplies_the_expected_certificate(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text('[admin]\ntls = { cert = "a.pem", key = "a.key" }\n')
 
-    assert named_in(str(path)) == Named("127.0.0.1:9900", str(tmp_path / "a.pem"))
+    assert read_admin_endpoint(str(path)) == AdminEndpoint(
+        "127.0.0.1:9900", str(tmp_path / "a.pem")
+    )
 
 
 def test_admin_address_is_read_from_included_files(tmp_path: Path) -> None:
@@ -49,7 +56,7 @@ def test_admin_address_is_read_from_included_files(tmp_path: Path) -> None:
     main = tmp_path / "lb.toml"
     main.write_text('include = ["lb.toml", "conf.d/*.toml"]')
 
-    assert named_in(str(main)) == Named("127.0.0.1:5")
+    assert read_admin_endpoint(str(main)) == AdminEndpoint("127.0.0.1:5")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +75,7 @@ def test_admin_address_is_read_from_included_files(tmp_path: Path) -> None:
     ],
 )
 def test_an_instance_is_named_by_url_or_address(text: str, address: str) -> None:
-    assert admin_address(text) == address
+    assert normalize_admin_address(text) == address
 
 
 def test_implicitly_found_config_cannot_name_a_remote_host(
@@ -81,7 +88,7 @@ def test_implicitly_found_config_cannot_name_a_remote_host(
 
     def says(address: str) -> bool:
         file.write_text(f'[admin]\naddress = "{address}"\n')
-        return named_by_config(None) == Named(address)
+        return find_admin_endpoint(None) == AdminEndpoint(address)
 
     for here in ("127.0.0.1:7", "[::1]:7", "localhost:7", "0.0.0.0:7", ":7", "unix:/run/lb.sock"):
         assert says(here)
@@ -90,11 +97,11 @@ def test_implicitly_found_config_cannot_name_a_remote_host(
         assert not says(elsewhere)
         assert f"sets admin.address to another host ({elsewhere}" in capsys.readouterr().err
         # An explicitly named file is trusted.
-        assert named_by_config("lb.toml") == Named(elsewhere)
+        assert find_admin_endpoint("lb.toml") == AdminEndpoint(elsewhere)
 
     assert says("127.0.0.1:7")
     file.chmod(0o666)
-    assert named_by_config(None) is None
+    assert find_admin_endpoint(None) is None
     assert "is world-writable" in capsys.readouterr().err
 
 
@@ -102,8 +109,8 @@ def test_config_owned_by_another_user_is_not_trusted(tmp_path: Path) -> None:
     status = list(tmp_path.stat())
     status[4] = os.geteuid() + 1
 
-    assert foreign(os.stat_result(status)) == "belongs to another user"
-    assert foreign(tmp_path.stat()) == ""
+    assert untrusted_file_reason(os.stat_result(status)) == "belongs to another user"
+    assert untrusted_file_reason(tmp_path.stat()) == ""
 
 
 def test_token_is_stripped_of_its_newline_and_never_printed() -> None:
@@ -144,11 +151,11 @@ def test_included_files_owned_by_other_users_are_ignored(
     tmp_path.joinpath("lb.toml").write_text('include = "more*.toml"')
     more = tmp_path / "more.toml"
     more.write_text('[admin]\naddress = "127.0.0.1:5"')
-    assert named_by_config(None) == Named("127.0.0.1:5")
+    assert find_admin_endpoint(None) == AdminEndpoint("127.0.0.1:5")
 
     more.chmod(0o666)
-    assert named_by_config(None) != Named("127.0.0.1:5")
-    assert named_by_config("lb.toml") == Named("127.0.0.1:5")
+    assert find_admin_endpoint(None) != AdminEndpoint("127.0.0.1:5")
+    assert find_admin_endpoint("lb.toml") == AdminEndpoint("127.0.0.1:5")
 
 
 def test_response_from_another_service_is_a_clear_error() -> None:

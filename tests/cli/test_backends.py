@@ -6,15 +6,15 @@ import tomllib
 from typing import Any
 
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 from click.testing import Result
 from fake_admin import fake_admin
 
 from cli.harness import json_of, run
-from lb.cli import backends as members
+from lb.cli import backends
 
 
-def test_upstreams_are_listed_and_shown(office: Office) -> None:
+def test_upstreams_are_listed_and_shown(office: AdminHarness) -> None:
     listed = run("upstream", "list", office=office).stdout.splitlines()
     shown = run("upstream", "show", "app", office=office).stdout.splitlines()
 
@@ -28,14 +28,14 @@ def test_upstreams_are_listed_and_shown(office: Office) -> None:
     assert json_of(run("upstream", "show", "app", "-o", "json", office=office))["name"] == "app"
 
 
-def test_unknown_resource_is_exit_status_1(office: Office) -> None:
+def test_unknown_resource_is_exit_status_1(office: AdminHarness) -> None:
     for words in (["upstream", "show", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
         result = run(*words, office=office)
         assert result.exit_code == 1
         assert result.stdout == ""
 
 
-def test_export_is_valid_config(office: Office) -> None:
+def test_export_is_valid_config(office: AdminHarness) -> None:
     run("backend", "add", "images", "unix:/run/x.sock", "--weight", "3", "--backup", office=office)
     run("backend", "drain", "images", "one", office=office)
 
@@ -48,7 +48,7 @@ def test_export_is_valid_config(office: Office) -> None:
     assert "one is draining" in result.stderr
 
 
-def test_backend_lifecycle(office: Office) -> None:
+def test_backend_lifecycle(office: AdminHarness) -> None:
     address = "127.0.0.1:9009"
 
     def backend(word: str, *words: str) -> Result:
@@ -71,14 +71,14 @@ def test_backend_lifecycle(office: Office) -> None:
     assert backend("remove").exit_code == 1
 
 
-def test_a_named_backend_can_move(office: Office) -> None:
+def test_a_named_backend_can_move(office: AdminHarness) -> None:
     run("backend", "add", "app", "127.0.0.1:9009", "--name", "two", office=office)
     run("backend", "set", "app", "two", "--address", "127.0.0.1:9010", office=office)
 
     assert office.backend("two")["address"] == "127.0.0.1:9010"
 
 
-def test_the_last_backend_is_kept_unless_forced(office: Office) -> None:
+def test_the_last_backend_is_kept_unless_forced(office: AdminHarness) -> None:
     run("backend", "remove", "app", "127.0.0.1:9001", office=office)
 
     refused = run("backend", "drain", "app", "127.0.0.1:9002", office=office)
@@ -89,7 +89,7 @@ def test_the_last_backend_is_kept_unless_forced(office: Office) -> None:
     assert forced.exit_code == 0
 
 
-def test_a_write_can_be_conditional_and_repeated(office: Office) -> None:
+def test_a_write_can_be_conditional_and_repeated(office: AdminHarness) -> None:
     words = ("backend", "set", "app", "127.0.0.1:9001", "--weight", "3")
     assert run(*words, "--if-match", "99", office=office).exit_code == 5
     assert run(*words, "--if-match", "1", "--idempotency-key", "k", office=office).exit_code == 0
@@ -98,7 +98,7 @@ def test_a_write_can_be_conditional_and_repeated(office: Office) -> None:
     assert reused.exit_code == 3
 
 
-def test_a_drain_waits_for_the_last_request(office: Office) -> None:
+def test_a_drain_waits_for_the_last_request(office: AdminHarness) -> None:
     meters = office.instance.meters
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     slot = meters.gauge("lb_backend_requests_in_flight", **labels)
@@ -140,7 +140,7 @@ def test_drain_is_incomplete_while_a_member_may_not_have_applied_it() -> None:
 
 def test_down_member_does_not_block_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise every deployment would time out until the member was repaired."""
-    monkeypatch.setattr(members, "AWAY_SECONDS", 0.0)
+    monkeypatch.setattr(backends, "NO_RESPONSE_GRACE_S", 0.0)
     path, here = "/v1/upstreams/app/backends/x:1", {"revision": 7, "in_flight": 0}
     with fake_admin() as fake:
         fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
@@ -161,7 +161,7 @@ def test_drain_without_a_quorum_suggests_an_alternative() -> None:
     assert "lb backend force down app x:1" in result.stderr
 
 
-def test_write_reports_when_workers_have_not_applied_it_yet(office: Office) -> None:
+def test_write_reports_when_workers_have_not_applied_it_yet(office: AdminHarness) -> None:
     office.instance.routes_by_newest = False
 
     result = run("backend", "drain", "app", "127.0.0.1:9001", office=office)

@@ -14,16 +14,16 @@ from typing import Any
 
 import click
 import pytest
-from admin_harness import PATIENCE, Office, office_in
+from admin_harness import PATIENCE, AdminHarness, admin_harness_in
 from fake_admin import Page, fake_admin
 
 from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from lb import __version__
 from lb.admin.middleware import wall_time
-from lb.cli.admin_client import Admin, UnreachableError, exit_status_of, find_admin
+from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, find_admin
 from lb.cli.lifecycle import print_reload
-from lb.cli.output import span
+from lb.cli.output import format_age
 from lb.cli.param_types import DURATION
 from lb.cli.root import LazyGroup, lb
 from lb.model import Health
@@ -175,7 +175,7 @@ def test_unreachable_instance_is_exit_status_4(tmp_path: Path) -> None:
 
 
 def test_admin_api_is_reached_over_a_unix_socket(tmp_path: Path) -> None:
-    with office_in(tmp_path, unix=True) as office:
+    with admin_harness_in(tmp_path, unix=True) as office:
         assert json_of(run("status", "-o", "json", office=office))["name"] == "a"
         assert run("backend", "drain", "app", "127.0.0.1:9001", office=office).exit_code == 0
 
@@ -198,14 +198,14 @@ def test_admin_api_is_reached_over_a_unix_socket(tmp_path: Path) -> None:
     ],
 )
 def test_http_status_maps_to_an_exit_status(status: int, exit_status: int) -> None:
-    assert exit_status_of(status) == exit_status
+    assert exit_code_for_status(status) == exit_status
 
 
 # --- The instance -----------------------------------------------------------------------------
 
 
-def test_status_reports_the_instance_state(office: Office) -> None:
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+def test_status_reports_the_instance_state(office: AdminHarness) -> None:
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
     meters = office.instance.meters
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 1
 
@@ -224,7 +224,7 @@ def test_status_reports_the_instance_state(office: Office) -> None:
     assert "\x1b" not in result.stdout
 
 
-def test_the_instance_may_be_named_before_the_command(office: Office) -> None:
+def test_the_instance_may_be_named_before_the_command(office: AdminHarness) -> None:
     for words in (["status"], ["upstream", "list"], ["backend", "list", "app"]):
         first = run("--admin", office.address, *words)
         assert (first.exit_code, first.stderr) == (0, ""), words
@@ -236,7 +236,7 @@ def test_the_instance_may_be_named_before_the_command(office: Office) -> None:
     assert "--admin" in wrong.stderr
 
 
-def test_not_ready_is_exit_status_1(office: Office) -> None:
+def test_not_ready_is_exit_status_1(office: AdminHarness) -> None:
     office.instance.why_unready = "health checks are pending"
     office.instance.error = "lb.toml:1:1: error: no"
 
@@ -250,13 +250,13 @@ def test_not_ready_is_exit_status_1(office: Office) -> None:
     assert "not ready after 0.05 s: health checks are pending" in waited.stderr
 
 
-def test_waiting_ends_with_readiness(office: Office) -> None:
+def test_waiting_ends_with_readiness(office: AdminHarness) -> None:
     assert run("status", "--wait", "ready", "5s", office=office).exit_code == 0
-    nobody = run("status", "--wait", "ready", "50ms", "--admin", "127.0.0.1:1")
-    assert nobody.exit_code == 4
+    unreachable = run("status", "--wait", "ready", "50ms", "--admin", "127.0.0.1:1")
+    assert unreachable.exit_code == 4
 
 
-def test_reload_prints_what_changed(office: Office) -> None:
+def test_reload_prints_what_changed(office: AdminHarness) -> None:
     path = office.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
@@ -269,13 +269,13 @@ def test_reload_prints_what_changed(office: Office) -> None:
     assert "dry run" in dry.stderr
 
 
-def test_reload_reports_when_it_leaves_no_usable_backend(office: Office) -> None:
+def test_reload_reports_when_it_leaves_no_usable_backend(office: AdminHarness) -> None:
     path = office.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
-    office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY, "connection refused")
+    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY, "connection refused")
     assert "no usable backend" not in run("reload", office=office).stderr
     path.write_text(path.read_text().replace("weight = 4", "weight = 3"))
-    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
     assert "app has no usable backend now" in run("reload", office=office).stderr
 
 
@@ -288,7 +288,7 @@ def test_reload_that_changes_the_token_succeeds() -> None:
     assert result.stderr == "done\n"
 
 
-def test_a_bad_file_is_exit_status_3(office: Office) -> None:
+def test_a_bad_file_is_exit_status_3(office: AdminHarness) -> None:
     office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
 
     for words in (["reload"], ["check", str(office.instance.path)]):
@@ -321,7 +321,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
 def test_stop_waits_for_a_local_process_to_exit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.cli.lifecycle.STOP_MARGIN", 0.0)
+    monkeypatch.setattr("lb.cli.lifecycle.STOP_MARGIN_S", 0.0)
     (tmp_path / "lb").write_text("import sys; print(flush=True); sys.stdin.read()")
     words = [sys.executable, str(tmp_path / "lb"), "run"]
     with fake_admin() as fake, subprocess.Popen(words, stdin=-1, stdout=-1) as one:
@@ -334,7 +334,7 @@ def test_stop_waits_for_a_local_process_to_exit(
         assert run("stop", LB_ADMIN=fake.address).stderr == "stopped\n"
 
 
-def test_upgrade_waits_for_the_new_process(office: Office) -> None:
+def test_upgrade_waits_for_the_new_process(office: AdminHarness) -> None:
     office.instance.pid = 4711
 
     result = run("upgrade", "-o", "json", office=office)
@@ -344,7 +344,7 @@ def test_upgrade_waits_for_the_new_process(office: Office) -> None:
     assert result.stderr.startswith("upgraded: process 4711, version ")
 
 
-def test_failed_upgrade_reports_the_reason(office: Office) -> None:
+def test_failed_upgrade_reports_the_reason(office: AdminHarness) -> None:
     office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
 
     result = run("upgrade", office=office)
@@ -354,7 +354,7 @@ def test_failed_upgrade_reports_the_reason(office: Office) -> None:
     assert "keeps running unchanged" in result.stderr
 
 
-def test_many_certificate_failures_do_not_hide_other_problems(office: Office) -> None:
+def test_many_certificate_failures_do_not_hide_other_problems(office: AdminHarness) -> None:
     plain = office.ask("GET", "/v1/status").plain
     dead = [{"trouble": f"{number}.example: refused", "expires": None} for number in range(300)]
     plain["certificates"] = [*dead, {"trouble": "shop.pem expires in 2 days", "expires": 7.0}]
@@ -372,9 +372,9 @@ def test_many_certificate_failures_do_not_hide_other_problems(office: Office) ->
 def test_instance_without_a_controller_may_still_be_serving() -> None:
     """The supervisor holds the admin socket, but no process responds on it."""
     with socket.create_server(("127.0.0.1", 0)) as held:
-        instance = Admin(f"127.0.0.1:{held.getsockname()[1]}")
+        instance = AdminClient(f"127.0.0.1:{held.getsockname()[1]}")
         with pytest.raises(UnreachableError, match="did not respond: timed out") as raised:
-            instance.ask("GET", "/v1/status", seconds=0.1)
+            instance.request("GET", "/v1/status", timeout_s=0.1)
     assert "may still be serving traffic" in raised.value.hint
 
 
@@ -399,7 +399,7 @@ def test_unexpected_responses_are_clear_errors(words: str, status: int, said: st
     assert result.exit_code == status
 
 
-def test_explain_shows_direct_responses_and_traffic_splits(office: Office) -> None:
+def test_explain_shows_direct_responses_and_traffic_splits(office: AdminHarness) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text()
         + '[route.split]\npath = "/split"\nsplit_by = "header:x-user"\n'
@@ -416,7 +416,7 @@ def test_explain_shows_direct_responses_and_traffic_splits(office: Office) -> No
     assert "result    308: route old returns a fixed response" in moved
 
 
-def test_explain_says_where_and_why(office: Office) -> None:
+def test_explain_says_where_and_why(office: AdminHarness) -> None:
     office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "disabled"})
 
     result = run("explain", "GET", "http://x/a", "-H", "x: y", office=office)
@@ -430,7 +430,7 @@ def test_explain_says_where_and_why(office: Office) -> None:
     assert plain["route"] == "images"
 
 
-def test_client_input_cannot_inject_terminal_escapes(office: Office) -> None:
+def test_client_input_cannot_inject_terminal_escapes(office: AdminHarness) -> None:
     sent = exchange(4, "GE\x1bT /x HTTP/1.1", 400, "client_error", id="1-1")
     office.instance.remembered.append(sent)
 
@@ -451,7 +451,7 @@ def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) 
     ]
 
 
-def test_output_write_failure_is_a_one_line_error(office: Office) -> None:
+def test_output_write_failure_is_a_one_line_error(office: AdminHarness) -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "lb.cli", "status", "--admin", office.address],
@@ -509,7 +509,7 @@ def test_a_missing_file_is_one_clear_line() -> None:
     assert "no such file" in result.stderr
 
 
-def test_config_can_be_shown_and_explained(office: Office) -> None:
+def test_config_can_be_shown_and_explained(office: AdminHarness) -> None:
     path = str(office.instance.path)
 
     shown = run("config", "show", "-c", path).stdout
@@ -524,7 +524,7 @@ def test_config_can_be_shown_and_explained(office: Office) -> None:
     assert run("config", "doc", "listener.timeouts.idel").exit_code != 0
 
 
-def test_diff_compares_the_file_with_the_active_config(office: Office) -> None:
+def test_diff_compares_the_file_with_the_active_config(office: AdminHarness) -> None:
     path = office.instance.path
     assert run("config", "diff", "-c", str(path), office=office).exit_code == 0
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
@@ -536,7 +536,7 @@ def test_diff_compares_the_file_with_the_active_config(office: Office) -> None:
 
 
 def test_diff_defaults_to_the_config_file_of_the_instance(
-    office: Office, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -550,7 +550,7 @@ def test_diff_defaults_to_the_config_file_of_the_instance(
     assert (result.exit_code, "weight" in result.stdout) == (1, True)
 
 
-def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: Office) -> None:
+def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: AdminHarness) -> None:
     def change(age: float, kind: str, text: str) -> dict[str, Any]:
         return {"at": wall_time() - age, "kind": kind, "text": text, "by": None}
 
@@ -571,7 +571,7 @@ def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: Off
     assert told == ["app: another drained", "b leads the group", big, ""]
 
 
-def test_status_reports_that_the_local_config_is_overridden(office: Office) -> None:
+def test_status_reports_that_the_local_config_is_overridden(office: AdminHarness) -> None:
     assert "on disk: same" in run("status", office=office).stdout
     for differs, words in (
         (True, "its other settings differ from the rollout"),
@@ -586,7 +586,7 @@ def test_status_reports_that_the_local_config_is_overridden(office: Office) -> N
         assert "on disk" not in shown
 
 
-def test_drift_from_the_config_file_is_shown_with_its_author(office: Office) -> None:
+def test_drift_from_the_config_file_is_shown_with_its_author(office: AdminHarness) -> None:
     path = str(office.instance.path)
     office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
     office.ask("PUT", "/v1/upstreams/app/backends/10.9.9.9:80", {})
@@ -604,7 +604,7 @@ def test_drift_from_the_config_file_is_shown_with_its_author(office: Office) -> 
     )
 
 
-def test_sync_sends_a_request(office: Office) -> None:
+def test_sync_sends_a_request(office: AdminHarness) -> None:
     assert run("config", "sync", "--dry-run", office=office).exit_code == 0
 
 
@@ -612,7 +612,7 @@ def test_sync_sends_a_request(office: Office) -> None:
     ("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")]
 )
 def test_durations_are_formatted_for_humans(seconds: float, text: str) -> None:
-    assert span(seconds) == text
+    assert format_age(seconds) == text
 
 
 @pytest.mark.parametrize(

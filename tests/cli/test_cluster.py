@@ -14,8 +14,8 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 from fake_admin import FakeAdmin, fake_admin
 
-from lb.cli.cluster_backup import differences
-from lb.cli.cluster_status import alarms, in_short, in_words
+from lb.cli.cluster_backup import diff_backup
+from lb.cli.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
 from lb.cli.root import lb
 
 
@@ -134,7 +134,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
     ],
 )
 def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
-    assert says in "\n".join(in_words(plain))
+    assert says in "\n".join(describe_cluster(plain))
 
 
 @pytest.mark.parametrize(
@@ -148,13 +148,13 @@ def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
 def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, says: str) -> None:
     members = [member(name, "learner", match=None, lag=None) for name in "ab"]
     plain = group(state, quorum=state == "ok", members=members, store="etcd://10.0.0.9")
-    text = "\n".join(in_words(plain))
+    text = "\n".join(describe_cluster(plain))
     assert text.startswith(says)
     assert "vote" not in text
 
 
 def test_bootstrap_is_not_suggested_when_a_cluster_is_known() -> None:
-    said = "\n".join(in_words(group("forming", detail="the name b is taken")))
+    said = "\n".join(describe_cluster(group("forming", detail="the name b is taken")))
 
     assert "lb cluster bootstrap" not in said
 
@@ -179,9 +179,11 @@ def test_copied_data_directory_is_exit_status_1(fake: FakeAdmin) -> None:
 
 
 def test_a_status_names_leader_term_and_revision() -> None:
-    assert in_short(group()) == "follower (ok), leader a, term 3, revision 17"
-    assert in_short(group("no-quorum", leader="")).startswith("follower (no-quorum), leader none")
-    assert in_short(group("alone")) == "standalone, revision 17"
+    assert format_cluster_summary(group()) == "follower (ok), leader a, term 3, revision 17"
+    assert format_cluster_summary(group("no-quorum", leader="")).startswith(
+        "follower (no-quorum), leader none"
+    )
+    assert format_cluster_summary(group("alone")) == "standalone, revision 17"
 
 
 @pytest.mark.parametrize(
@@ -206,7 +208,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
     ],
 )
 def test_critical_conditions_are_prominent(plain: dict[str, Any], says: str) -> None:
-    said = "\n".join(alarms(plain))
+    said = "\n".join(cluster_warnings(plain))
 
     assert said.startswith(says)
     assert bool(said) == bool(says)
@@ -408,7 +410,7 @@ def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: P
 def test_differences_name_whole_upstreams() -> None:
     now, then = kept(app={}, old={"x:1": entry("x:1")}), kept(app={}, new={"x:9": entry("x:9")})
 
-    assert list(differences(now, then)) == [
+    assert list(diff_backup(now, then)) == [
         "+ new: a new upstream",
         "+ new: x:9",
         "- old: the whole upstream",
@@ -428,7 +430,7 @@ def test_differences_include_changes_outside_upstreams() -> None:
         "rollouts": [{"id": 9, "name": "release 3", "stage": "in-force"}],
     }
 
-    assert list(differences(now, then)) == [
+    assert list(diff_backup(now, then)) == [
         "~ route r is split: old=100% -> old=0%, new=100%",
         "+ client 203.0.113.7 is blocked, unless the block has expired",
         "+ rollout 9 (release 3): active",

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from fake_admin import FakeAdmin, fake_admin
 
-from admin import dashboard_fixture as scene
+from admin import dashboard_fixture
 from lb.cli.root import lb
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -24,7 +24,7 @@ BACKENDS = [{"name": None, "address": f"127.0.0.1:900{i}"} for i in (1, 2)]
 @pytest.fixture
 def fake() -> Iterator[FakeAdmin]:
     with fake_admin() as made:
-        made.says("GET /v1/overview", scene.overview())
+        made.says("GET /v1/overview", dashboard_fixture.overview())
         made.says("GET /v1/upstreams/app", {"backends": BACKENDS})
         yield made
 

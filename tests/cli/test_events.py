@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 from fake_admin import FakeAdmin, fake_admin
 
 from lb.cli import events
-from lb.cli.events import lines_of
+from lb.cli.events import format_event_lines
 from lb.cli.root import lb
-from lb.cli.sse import StreamedEvent
+from lb.cli.sse import ServerSentEvent
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def test_event_history_is_printed_up_to_now(fake: FakeAdmin) -> None:
     ],
 )  # fmt: skip
 def test_event_is_printed_as_readable_text(plain: dict[str, Any], says: str) -> None:
-    assert list(lines_of(StreamedEvent("message", 7, plain))) == [f"     7  -  {says}"]
+    assert list(format_event_lines(ServerSentEvent("message", 7, plain))) == [f"     7  -  {says}"]
 
 
 def test_json_prints_one_object_per_line(fake: FakeAdmin) -> None:
@@ -146,7 +146,7 @@ def test_following_resumes_at_the_last_event(
     fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stream is closed with a reason, cut mid-event, refused temporarily, then resumed."""
-    monkeypatch.setattr(events, "AGAIN_SECONDS", (0.0,))
+    monkeypatch.setattr(events, "RECONNECT_DELAYS_S", (0.0,))
     fake.answers["GET", "/v1/events"] = [
         (200, created(6)),
         (200, created(6) + frame(6, "one x") + bookmark(8) + closed("the leader is lost", 8)),
@@ -174,7 +174,7 @@ def test_permission_error_is_reported(fake: FakeAdmin) -> None:
 
 
 def test_unreachable_instance_is_exit_status_4() -> None:
-    nobody = FakeAdmin("127.0.0.1:1")
+    unreachable = FakeAdmin("127.0.0.1:1")
 
-    assert run(nobody).exit_code == 4
-    assert run(nobody, "-f").exit_code == 4
+    assert run(unreachable).exit_code == 4
+    assert run(unreachable, "-f").exit_code == 4

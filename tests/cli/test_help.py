@@ -26,7 +26,8 @@ def test_every_command_has_an_example(path: str) -> None:
 def test_examples_have_valid_options_and_arguments(path: str) -> None:
     context = COMMANDS[path]
     if isinstance(context.command, click.Group):
-        return  # tests/cli/test_suggested_commands.py checks the names of their commands and options.
+        # tests/cli/test_suggested_commands.py checks the names of their commands and options.
+        return
     for example in help_of(context.command)[1]:
         if example.startswith(path):
             words = shlex.split(re.split(r" (?:\||&&|>) ", example.removeprefix(path))[0])
@@ -43,7 +44,7 @@ def test_every_option_has_help(path: str) -> None:
 def test_command_lists_show_the_first_line_of_each_help() -> None:
     for path, context in COMMANDS.items():
         if isinstance(context.command, LazyGroup):
-            for name, (_, summary) in context.command.PLACES.items():
+            for name, (_, summary) in context.command.LAZY_COMMANDS.items():
                 assert summary == help_of(COMMANDS[f"{path} {name}"].command)[0][0]
 
 

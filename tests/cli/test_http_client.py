@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from lb.cli.http_client import HttpConnection, NotHttpError
+from lb.cli.http_client import BadResponseError, HttpConnection
 
 
 def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
@@ -17,7 +17,7 @@ def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
         theirs.shutdown(socket.SHUT_WR)
         connection = HttpConnection(ours, "a.example:9900")
         try:
-            status, body = connection.ask("POST", "/v1/x", {"Accept": "*/*"}, b"{}", most)
+            status, body = connection.request("POST", "/v1/x", {"Accept": "*/*"}, b"{}", most)
         finally:
             connection.close()
         assert theirs.recv(1000) == (
@@ -58,7 +58,7 @@ def test_valid_responses_are_parsed(octets: bytes, answer: tuple[int, bytes]) ->
     ],
 )
 def test_invalid_responses_are_rejected(octets: bytes) -> None:
-    with pytest.raises((NotHttpError, ConnectionError)):
+    with pytest.raises((BadResponseError, ConnectionError)):
         answered(octets)
 
 
@@ -67,5 +67,5 @@ def test_newlines_cannot_be_injected_into_request_headers() -> None:
     with theirs:
         connection = HttpConnection(ours, "a")
         with pytest.raises(ValueError, match="control characters"):
-            connection.ask("GET", "/", {"If-Match": "1\r\nX: y"}, b"", 1)
+            connection.request("GET", "/", {"If-Match": "1\r\nX: y"}, b"", 1)
         connection.close()

@@ -10,22 +10,22 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from admin_harness import Office, office_in
+from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
 from fake_admin import fake_admin
 
 from lb.cli import lock
 from lb.cli.root import lb
 from lb.cluster.proposals import NoQuorum
-from lb.registry import By, TakeLock
+from lb.registry import AcquireLock, Actor
 
 NAME = "nightly"
 
 
 @pytest.fixture
-def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
     monkeypatch.chdir(tmp_path)
-    with office_in(tmp_path) as office:
+    with admin_harness_in(tmp_path) as office:
         monkeypatch.setenv("LB_ADMIN", office.address)
         yield office
 
@@ -35,33 +35,33 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the intervals derived from the TTL, so that tests need not wait."""
     for name, share in (("RENEW", 0.01), ("AGAIN", 0.01), ("TERM", 0.1), ("KILL", 0.15)):
         monkeypatch.setattr(lock, f"{name}_SHARE", share)
-    monkeypatch.setattr(lock, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(lock, "POLL_INTERVAL_S", 0.02)
 
 
 def run(*words: str) -> Result:
     return CliRunner().invoke(lb, ["lock", *words], prog_name="lb")
 
 
-def held_by_another(office: Office) -> None:
+def held_by_another(office: AdminHarness) -> None:
     said: dict[str, Any] = {"lock": NAME, "owner": "db2", "ttl": 30.0, "idempotency_key": "other"}
-    assert office.propose(TakeLock(by=By(), at=1.0, **said)).refusal is None
+    assert office.propose(AcquireLock(by=Actor(), at=1.0, **said)).refusal is None
 
 
-def test_command_runs_under_the_lock_and_its_exit_status_is_returned(office: Office) -> None:
+def test_command_runs_under_the_lock_and_its_exit_status_is_returned(office: AdminHarness) -> None:
     script = 'echo "$LB_LOCK_TOKEN" > token; exit 7'
 
     result = run("run", NAME, "--", "sh", "-c", script)
 
     assert result.exit_code == 7
     taken = next(
-        each for each in office.instance.memory_store.proposed if isinstance(each, TakeLock)
+        each for each in office.instance.memory_store.proposed if isinstance(each, AcquireLock)
     )
     assert taken.owner.endswith(": sh")
     assert int(Path("token").read_text()) == office.instance.store.registry.revision - 1
     assert office.instance.store.registry.locks == {}
 
 
-def test_other_contenders_do_not_run_the_command(office: Office) -> None:
+def test_other_contenders_do_not_run_the_command(office: AdminHarness) -> None:
     held_by_another(office)
 
     result = run("run", NAME, "--", "touch", "ran")
@@ -74,9 +74,9 @@ def test_other_contenders_do_not_run_the_command(office: Office) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_disconnected_holder_is_stopped_before_the_lock_expires(office: Office) -> None:
+def test_disconnected_holder_is_stopped_before_the_lock_expires(office: AdminHarness) -> None:
     """SIGTERM comes first, then SIGKILL for the command and its children if they ignore it."""
-    office.instance.group.error = NoQuorum("the group has no leader")
+    office.instance.cluster.error = NoQuorum("the group has no leader")
     began = time.monotonic()
     script = (
         'trap "echo told >> out" TERM; (sleep 60; echo late >> out) & while :; do sleep 1; done'
@@ -90,9 +90,9 @@ def test_disconnected_holder_is_stopped_before_the_lock_expires(office: Office) 
 
 
 @pytest.mark.usefixtures("hurry")
-def test_child_processes_do_not_outlive_the_lock(office: Office) -> None:
+def test_child_processes_do_not_outlive_the_lock(office: AdminHarness) -> None:
     """This holds even if the command itself exits on SIGTERM."""
-    office.instance.group.error = NoQuorum("the group has no leader")
+    office.instance.cluster.error = NoQuorum("the group has no leader")
     deaf = "trap '' TERM; echo $$ > pid; while :; do sleep 0.1; done"
     script = f'sh -c "{deaf.replace("$", chr(92) + "$")}" & wait'
 
@@ -104,7 +104,7 @@ def test_child_processes_do_not_outlive_the_lock(office: Office) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_a_command_ends_when_its_lock_is_broken(office: Office) -> None:
+def test_a_command_ends_when_its_lock_is_broken(office: AdminHarness) -> None:
     breaks = f"{sys.executable} -m lb.cli lock break {NAME} --yes; sleep 60"
 
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", breaks)
@@ -115,7 +115,7 @@ def test_a_command_ends_when_its_lock_is_broken(office: Office) -> None:
 
 @pytest.mark.parametrize(("signal", "times"), [("INT", 0), ("TERM", 1)])
 def test_command_in_a_terminal_receives_ctrl_c_once(
-    office: Office, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
 ) -> None:
     """The terminal delivers it. Many programs treat a second SIGINT as a forced exit."""
     terminal = SimpleNamespace(isatty=lambda: True)
@@ -127,7 +127,7 @@ def test_command_in_a_terminal_receives_ctrl_c_once(
     assert Path("out").read_text().count("told") == times
 
 
-def test_short_job_holds_its_lock_against_late_starters(office: Office) -> None:
+def test_short_job_holds_its_lock_against_late_starters(office: AdminHarness) -> None:
     began = time.monotonic()
 
     assert run("run", NAME, "--hold", "300ms", "--", "true").exit_code == 0
@@ -135,7 +135,7 @@ def test_short_job_holds_its_lock_against_late_starters(office: Office) -> None:
     assert time.monotonic() >= began + 0.3
 
 
-def test_missing_command_does_not_hold_the_lock(office: Office) -> None:
+def test_missing_command_does_not_hold_the_lock(office: AdminHarness) -> None:
     result = run("run", NAME, "--", "./nowhere")
 
     assert result.exit_code == 1
@@ -144,24 +144,24 @@ def test_missing_command_does_not_hold_the_lock(office: Office) -> None:
 
 
 def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    take, waits = lock.Held._take_once, []
+    take, waits = lock.HeldLock._request_lock, []
 
-    def late(self: lock.Held, owner: str, wait: float) -> None:
+    def late(self: lock.HeldLock, owner: str, wait: float) -> None:
         take(self, owner, wait)
         waits.append(wait)
         if len(waits) == 1:  # Simulate a suspended machine whose lock expired meanwhile.
             assert office.ask("POST", f"/v1/locks/{NAME}/break").status == 200
             self._renew()
 
-    monkeypatch.setattr(lock.Held, "_take_once", late)
+    monkeypatch.setattr(lock.HeldLock, "_request_lock", late)
 
     assert run("run", NAME, "--wait", "20s", "--", "true").exit_code == 0
     assert waits[0] == 20.0 > waits[1] > 0
 
 
-def test_locks_are_listed_and_broken(office: Office) -> None:
+def test_locks_are_listed_and_broken(office: AdminHarness) -> None:
     held_by_another(office)
 
     assert "db2" in run("list").stdout

@@ -11,13 +11,13 @@ from urllib.parse import quote
 
 import click
 import pytest
-from admin_harness import Office
+from admin_harness import AdminHarness
 
 from cli.harness import run
-from lb.cli import admin_client as client
-from lb.cli.output import print_table, put, put_text
+from lb.cli import admin_client
+from lb.cli.output import echo, echo_text, print_table
 from lb.cli.root import lb
-from lb.support.sanitize import as_json, printable
+from lb.support.sanitize import sanitize, to_safe_json
 
 FORGED = "a forged line"
 EVIL = f"x\x1b]0;owned\x07\x1b[2J\x1b[31m\x9b2J\r\n{FORGED}\x85\u2028\u202e\u2066\u061c\U000e0041"
@@ -92,14 +92,16 @@ def test_every_command_is_considered() -> None:
 
 @pytest.mark.parametrize("output", ["text", "json"])
 def test_no_command_prints_untrusted_terminal_escapes(
-    office: Office, monkeypatch: pytest.MonkeyPatch, output: str
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, output: str
 ) -> None:
     """Untrusted text also cannot hide output, reverse its direction, or add lines."""
     Path("evil.toml").write_text(f'[listener."{json.dumps(EVIL)[1:-1]}"]\nx = 1\n')
     assert office.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
     assert office.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
-    parse = client._parse
-    monkeypatch.setattr(client, "_parse", lambda raw, address: poisoned(parse(raw, address)))
+    parse = admin_client._parse_json
+    monkeypatch.setattr(
+        admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address))
+    )
     repeated, wrong = 0, []
     for words, typed in TYPED.items():
         printed = run(*words.split(), *typed.split(), "-o", output, office=office)
@@ -115,14 +117,14 @@ def test_no_command_prints_untrusted_terminal_escapes(
 def test_escaping_preserves_text_and_neutralizes_control_characters(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    put(EVIL)
+    echo(EVIL)
     print_table(["A", "B"], [[EVIL, "1"], ["b", "2"]])
-    put_text("a\tb\nc\n")
+    echo_text("a\tb\nc\n")
     first, head, row, other, *lines = capsys.readouterr().out.split("\n")
 
-    assert first == printable(EVIL)
+    assert first == sanitize(EVIL)
     assert len(head) == len(row) == len(other), "a table's columns stay where they are"
     assert lines == ["a\tb", "c", ""]
-    assert printable("grün, 日本 and \U0001f600") == "grün, 日本 and \U0001f600"
-    assert json.loads(as_json({"a": EVIL}, indent=2)) == {"a": EVIL}
-    assert not UNSAFE.search(as_json([EVIL]))
+    assert sanitize("grün, 日本 and \U0001f600") == "grün, 日本 and \U0001f600"
+    assert json.loads(to_safe_json({"a": EVIL}, indent=2)) == {"a": EVIL}
+    assert not UNSAFE.search(to_safe_json([EVIL]))

@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 
 from lb import cli
-from lb.cli.demo import DemoInstance, free_ports, lb_command
-from lb.cli.demo import config_text as demo_config
-from lb.cli.demo_backend import body_for
-from lb.cli.run import config_text, run_without_file
-from lb.cli.run_tls import secured
+from lb.cli.demo import DemoInstance, find_free_ports, lb_command
+from lb.cli.demo import render_config as demo_config
+from lb.cli.demo_backend import response_body
+from lb.cli.run import render_config, run_without_config_file
+from lb.cli.run_tls import build_tls_setup
 from lb.config.load import load
 from lb.errors import StartError, UsageError
 
 
 def test_run_without_a_config_file_generates_one(tmp_path: Path) -> None:
-    text = config_text((":8080",), ("127.0.0.1:9001", "b.example:80"), "127.0.0.1:9901")
+    text = render_config((":8080",), ("127.0.0.1:9001", "b.example:80"), "127.0.0.1:9901")
     path = tmp_path / "made.toml"
     path.write_text(text.replace("{folder}", str(tmp_path)))
 
@@ -34,7 +34,7 @@ def test_run_without_a_config_file_generates_one(tmp_path: Path) -> None:
     assert config.admin.address == "127.0.0.1:9901"
     assert config.node.data_dir == str(tmp_path / "state")
     with pytest.raises(UsageError):
-        config_text((":8080",), ("a",), None)
+        render_config((":8080",), ("a",), None)
 
 
 def test_run_directory_is_protected_from_tmp_cleanup(
@@ -52,7 +52,7 @@ def test_run_directory_is_protected_from_tmp_cleanup(
         return 3
 
     monkeypatch.setattr("lb.supervisor.run", serve)
-    assert run_without_file((":8080",), ("127.0.0.1:9001",), None) == 3
+    assert run_without_config_file((":8080",), ("127.0.0.1:9001",), None) == 3
     assert not seen[0].exists()
 
 
@@ -60,13 +60,13 @@ def test_run_reports_when_no_directory_is_writable(monkeypatch: pytest.MonkeyPat
     """This happens in a container with a read-only root file system."""
     monkeypatch.setattr("tempfile.tempdir", "/nowhere")
     with pytest.raises(StartError, match="cannot create a temporary data directory") as raised:
-        run_without_file((":8080",), ("127.0.0.1:9001",), None)
+        run_without_config_file((":8080",), ("127.0.0.1:9001",), None)
     assert "TMPDIR" in raised.value.hint
 
 
 @pytest.mark.parametrize("to", [(), ("127.0.0.1:9001",)])
 def test_run_can_serve_a_directory(tmp_path: Path, to: tuple[str, ...]) -> None:
-    text = config_text((":8080",), to, None, files=str(tmp_path))
+    text = render_config((":8080",), to, None, files=str(tmp_path))
     path = tmp_path / "made.toml"
     path.write_text(text.replace("{folder}", str(tmp_path)))
 
@@ -74,14 +74,16 @@ def test_run_can_serve_a_directory(tmp_path: Path, to: tuple[str, ...]) -> None:
 
     assert (route.files, route.upstream) == (str(tmp_path), "main" if to else None)
     with pytest.raises(UsageError, match="not a directory"):
-        config_text((":8080",), to, None, files=str(tmp_path / "none"))
+        render_config((":8080",), to, None, files=str(tmp_path / "none"))
 
 
 def test_tls_without_a_config_file_listens_on_the_standard_ports(tmp_path: Path) -> None:
-    tls = secured(["www.a.org", "a.org"], (), None, None, {"STATE_DIRECTORY": str(tmp_path)})
+    tls = build_tls_setup(
+        ["www.a.org", "a.org"], (), None, None, {"STATE_DIRECTORY": str(tmp_path)}
+    )
     tls.prepare(tmp_path / "state")
     path = tmp_path / "made.toml"
-    text = config_text((), ("127.0.0.1:9001",), None, tls)
+    text = render_config((), ("127.0.0.1:9001",), None, tls)
     path.write_text(text.replace("{folder}", str(tmp_path)))
 
     loaded = load(str(path), {})
@@ -104,21 +106,21 @@ def test_tls_without_a_config_file_listens_on_the_standard_ports(tmp_path: Path)
     ],
 )
 def test_non_public_names_are_not_sent_to_a_ca(name: str) -> None:
-    assert secured([name], (), None, None, {}).own == (name,)
+    assert build_tls_setup([name], (), None, None, {}).self_signed_names == (name,)
 
 
 def test_public_names_use_acme_and_internal_names_a_private_ca() -> None:
     for name in ("www.a.org", "test.a.org", "localhost.a.org", "xn--bcher-kva.example.com"):
-        assert secured([name], (":1",), None, None, {}).ordered == (name,)
+        assert build_tls_setup([name], (":1",), None, None, {}).acme_names == (name,)
     for name, ordered in (("db.internal", True), ("localhost", False), ("192.0.2.1", False)):
-        asked = secured([name], (), None, "https://ca.internal/dir", {})
-        assert bool(asked.ordered) is ordered
+        asked = build_tls_setup([name], (), None, "https://ca.internal/dir", {})
+        assert bool(asked.acme_names) is ordered
     for wrong in ("*.a.org", "https://www.a.org/", "www.a.org:443", "a b", "bücher.de", ""):
         with pytest.raises(UsageError) as caught:
-            secured([wrong], (), None, None, {})
+            build_tls_setup([wrong], (), None, None, {})
         assert caught.value.hint
     with pytest.raises(UsageError, match="cannot combine"):
-        secured(["www.a.org", "localhost"], (), None, None, {})
+        build_tls_setup(["www.a.org", "localhost"], (), None, None, {})
 
 
 @pytest.mark.parametrize(
@@ -128,14 +130,14 @@ def test_public_names_use_acme_and_internal_names_a_private_ca() -> None:
 def test_demo_suggests_the_lb_executable_that_is_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, word: str
 ) -> None:
-    folder = tmp_path / ".venv" / "bin"
-    folder.mkdir(parents=True)
+    directory = tmp_path / ".venv" / "bin"
+    directory.mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "executable", str(folder / "python"))
-    monkeypatch.setenv("PATH", path.replace("{bin}", str(folder)))
+    monkeypatch.setattr(sys, "executable", str(directory / "python"))
+    monkeypatch.setenv("PATH", path.replace("{bin}", str(directory)))
 
-    assert lb_command() == f"{folder / 'python'} -m lb.cli"
-    (folder / "lb").touch(mode=0o755)
+    assert lb_command() == f"{directory / 'python'} -m lb.cli"
+    (directory / "lb").touch(mode=0o755)
     assert lb_command() == word
 
 
@@ -151,12 +153,12 @@ def test_demo_config_is_valid(tmp_path: Path) -> None:
 
 
 def test_free_ports_are_below_or_refused() -> None:
-    ports = free_ports(20_000, 3, taken={20_001})
+    ports = find_free_ports(20_000, 3, taken={20_001})
 
     assert len(set(ports)) == 3
     assert 20_001 not in ports
     with pytest.raises(StartError):
-        free_ports(65_535, 3, taken=set())
+        find_free_ports(65_535, 3, taken=set())
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ def test_free_ports_are_below_or_refused() -> None:
     ],
 )
 def test_toy_backend_responds_with_its_letter(target: bytes, body: bytes) -> None:
-    assert body_for(target, b"a") == body
+    assert response_body(target, b"a") == body
 
 
 def test_exit_statuses_of_children_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:

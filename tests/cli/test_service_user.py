@@ -43,7 +43,7 @@ def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Return a world-accessible directory (unlike pytest's) with a key that only root can read."""
     made = Path(tempfile.mkdtemp())
     made.chmod(0o755)
-    monkeypatch.setattr(service_user, "UNITS", (made / "etc", made / "usr"))
+    monkeypatch.setattr(service_user, "UNIT_DIRS", (made / "etc", made / "usr"))
     for name in ("etc/lb.service.d", "usr", "keys", "data"):
         (made / name).mkdir(parents=True)
     (made / "lb.toml").write_text(CONFIG)

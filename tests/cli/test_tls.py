@@ -91,12 +91,12 @@ def test_client_certificate_is_presented(files: Path) -> None:
         url = f"https://{fake.address}"
         shown = {"LB_ADMIN": url, "LB_CA": "ca.pem", "LB_CERT": "me.pem", "LB_KEY": "me.key"}
 
-        nobody = ok_to_stop(LB_ADMIN=url, LB_CA="ca.pem")
+        anonymous = ok_to_stop(LB_ADMIN=url, LB_CA="ca.pem")
         me = ok_to_stop(**shown)
         missing = ok_to_stop(**{**shown, "LB_CERT": "no.pem"})
 
-    assert nobody.exit_code == 4
-    assert "$LB_CERT" in nobody.stderr
+    assert anonymous.exit_code == 4
+    assert "$LB_CERT" in anonymous.stderr
     assert me.exit_code == 0
     assert missing.exit_code == 4
     assert "cannot read a certificate" in missing.stderr

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from fake_admin import FakeAdmin, fake_admin
 
-from admin import dashboard_fixture as scene
+from admin import dashboard_fixture
 from e2e.harness import until
 from lb.cli.top_view import Screen
 
@@ -22,29 +22,29 @@ SHOP_2 = "/v1/upstreams/shop/backends/shop-2"
 
 @pytest.fixture
 def screen() -> Screen:
-    return Screen(overview=scene.overview())
+    return Screen(overview=dashboard_fixture.overview())
 
 
 def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: Screen) -> None:
-    head = " ".join(line.text for line in screen.head(200))
-    lines = {line.row: line for line in screen.lines(120) if line.row}
+    head = " ".join(line.text for line in screen.header_lines(200))
+    lines = {line.row: line for line in screen.body_lines(120) if line.row}
 
     assert "lb-1  ready  leader lb-2" in head
     assert "1062.9 requests/s (870.2 over HTTP/2), 20% from the cache" in head
-    assert "193.8 requests/s over HTTP/2" in " ".join(line.text for line in screen.lines(120))
+    assert "193.8 requests/s over HTTP/2" in " ".join(line.text for line in screen.body_lines(120))
     assert len(lines) == 9
     assert lines["api", "10.0.1.22:9000"].text.endswith("connection refused")
-    assert lines["api", "10.0.1.22:9000"].tone == "bad"
-    assert lines["shop", "shop-4"].tone == "warn"
+    assert lines["api", "10.0.1.22:9000"].style == "bad"
+    assert lines["shop", "shop-4"].style == "warn"
 
 
 def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: Screen) -> None:
     screen.overview["upstreams"][0]["backends"][0]["reason"] = "7 of its last 9 requests failed"
 
-    [line] = [each for each in screen.lines(120) if each.row == ("shop", "shop-1")]
+    [line] = [each for each in screen.body_lines(120) if each.row == ("shop", "shop-1")]
 
     assert line.text.endswith("7 of its last 9 requests failed")
-    assert line.tone == "warn"
+    assert line.style == "warn"
 
 
 def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
@@ -53,7 +53,7 @@ def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
     screen.overview["upstreams"][0]["backends"][0]["key"] = key
 
     def shown(width: int) -> tuple[str, str]:
-        titles, *_ = lines = list(screen.lines(width))
+        titles, *_ = lines = list(screen.body_lines(width))
         [line] = [each for each in lines if each.row == ("shop", key)]
         return titles.text, line.text
 
@@ -68,65 +68,65 @@ def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
 
 
 def test_enter_opens_a_row(screen: Screen) -> None:
-    assert screen.press("enter") is None
-    assert "select a row" in screen.foot().text
+    assert screen.handle_key("enter") is None
+    assert "select a row" in screen.footer_line().text
     for key in ("down", "down", "down", "down", "enter"):
-        screen.press(key)
-    assert screen.asks_for() == "/v1/upstreams/shop/backends/shop-4"
-    screen.details = scene.DETAILS | {"state": "draining"}
+        screen.handle_key(key)
+    assert screen.details_path() == "/v1/upstreams/shop/backends/shop-4"
+    screen.details = dashboard_fixture.DETAILS | {"state": "draining"}
 
-    said = {line.text[:14].strip(): line.text[14:].strip() for line in screen.lines(300)}
+    said = {line.text[:14].strip(): line.text[14:].strip() for line in screen.body_lines(300)}
 
     assert said["backend"] == "shop-4"
     assert "twice the cores" in said["state"]
     assert said["last check"].endswith(" UTC")
     assert said["seen by lb-2"] == "healthy, 4 in flight"
-    assert screen.asks_for() == "", "it is known"
-    assert screen.press("e") == (
+    assert screen.details_path() == "", "it is known"
+    assert screen.handle_key("e") == (
         "PATCH",
         "/v1/upstreams/shop/backends/shop-4",
         {"state": "active"},
         "shop-4 is active",
     )
-    screen.press("up")
-    assert any("shop-3" in line.text for line in screen.lines(300)), "the next one is open"
-    screen.press("enter")
-    assert len([line for line in screen.lines(120) if line.row]) == 9
+    screen.handle_key("up")
+    assert any("shop-3" in line.text for line in screen.body_lines(300)), "the next one is open"
+    screen.handle_key("enter")
+    assert len([line for line in screen.body_lines(120) if line.row]) == 9
 
 
 def test_keys_select_rows_and_trigger_actions(screen: Screen) -> None:
-    assert screen.press("d") is None
-    assert "select a backend" in screen.foot().text
+    assert screen.handle_key("d") is None
+    assert "select a backend" in screen.footer_line().text
     for key in ("down", "down", "down", "up"):
-        assert screen.press(key) is None
-    assert screen.chosen == ("shop", "shop-2")
-    assert screen.press("+") == ("PATCH", SHOP_2, {"weight": 2}, "shop-2 has weight 2")
-    assert screen.press("d") == ("PATCH", SHOP_2, {"state": "draining"}, "shop-2 is draining")
-    assert screen.press("?") is None
+        assert screen.handle_key(key) is None
+    assert screen.selected == ("shop", "shop-2")
+    assert screen.handle_key("+") == ("PATCH", SHOP_2, {"weight": 2}, "shop-2 has weight 2")
+    assert screen.handle_key("d") == ("PATCH", SHOP_2, {"state": "draining"}, "shop-2 is draining")
+    assert screen.handle_key("?") is None
     for key in "/api":
-        assert screen.press(key) is None
-    assert (screen.find, screen.foot().text) == ("api", "find: api_")
-    screen.press("enter")
-    screen.press("q")
+        assert screen.handle_key(key) is None
+    assert (screen.search, screen.footer_line().text) == ("api", "find: api_")
+    screen.handle_key("enter")
+    screen.handle_key("q")
     assert screen.done
 
 
 def test_flooding_client_is_found_and_blocked(screen: Screen) -> None:
     screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT"}]
-    assert "NEW CLIENTS WAIT" in [line.text for line in screen.head(200)]
-    screen.press("c")
-    screen.clients = scene.ANSWERS["/v1/clients"]["clients"]
-    assert any("9800" in line.text for line in screen.lines(120))
-    assert screen.press("b") is None, "no row is selected yet"
+    assert "NEW CLIENTS WAIT" in [line.text for line in screen.header_lines(200)]
+    screen.handle_key("c")
+    screen.clients = dashboard_fixture.ANSWERS["/v1/clients"]["clients"]
+    assert any("9800" in line.text for line in screen.body_lines(120))
+    assert screen.handle_key("b") is None, "no row is selected yet"
 
-    screen.press("down")
+    screen.handle_key("down")
 
     block = "/v1/clients/203.0.113.7/block"
-    assert (screen.press("b") or ())[:3] == ("PUT", block, None)
-    assert (screen.press("u") or ())[:3] == ("DELETE", block, None)
-    screen.press("enter")
-    assert [line.text for line in screen.lines(80)][-1].split() == ["blocked", "no"]
-    screen.press("c")
+    assert (screen.handle_key("b") or ())[:3] == ("PUT", block, None)
+    assert (screen.handle_key("u") or ())[:3] == ("DELETE", block, None)
+    screen.handle_key("enter")
+    assert [line.text for line in screen.body_lines(80)][-1].split() == ["blocked", "no"]
+    screen.handle_key("c")
     assert screen.clients is None
 
 
@@ -141,7 +141,7 @@ def terminal(tmp_path: Path) -> Iterator[list[str]]:
 
 def test_it_works_in_a_terminal(terminal: list[str]) -> None:
     with fake_admin() as fake:
-        fake.says("GET /v1/overview", scene.overview())
+        fake.says("GET /v1/overview", dashboard_fixture.overview())
         fake.refuses(
             "PATCH /v1/upstreams/shop/backends/shop-1", 409, "would-empty", "it is the last"
         )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.ipc.build_id import BUILD
+from lb.ipc.build_id import BUILD_ID
 
 VALID = """
 [node]
@@ -34,7 +34,7 @@ def test_last_line_reports_the_build_and_the_worker_count(
 
     output = run("upgrade-preflight", str(tmp_path / "lb.toml"))
 
-    assert json.loads(output.splitlines()[-1]) == {"build": BUILD, "workers": workers}
+    assert json.loads(output.splitlines()[-1]) == {"build": BUILD_ID, "workers": workers}
 
 
 def test_help_does_not_list_the_command() -> None:

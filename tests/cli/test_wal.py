@@ -11,16 +11,16 @@ from click.testing import CliRunner, Result
 from lb.cli.root import lb
 from lb.raft.messages import SnapMeta, Snapshot
 from lb.storage.filesystem import RealFileSystem
-from lb.storage.log_store import Storage
+from lb.storage.log_store import LogStore
 from raft.fake_disk import CONF, GROUP, SMALL, entry, persist
 
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:
-    storage = Storage.create(RealFileSystem(), str(tmp_path / "raft"), GROUP, CONF, SMALL)
+    storage = LogStore.create(RealFileSystem(), str(tmp_path / "raft"), GROUP, CONF, SMALL)
     for index in range(1, 11):
         storage.write([persist(entry(index, data=b"secret" * 100), hard=(2, 7, index - 1))])
-        storage.tend()
+        storage.preallocate()
     storage.save_snapshot(Snapshot(SnapMeta(4, 1, CONF), b"state"))
     storage.close()
     return tmp_path

@@ -8,10 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from lb.cluster.proposals import OnChange
-from lb.cluster.replay import Replay
-from lb.cluster.stores.journal import EntriesGone, JournalEntry, Saved, StoreAway, StoreFull
-from lb.registry import Command, Registry, Reply, apply, registry_from_plain, to_plain
-from lb.storage.atomic_file import Disk, seal, unseal
+from lb.cluster.replay import JournalState
+from lb.cluster.stores.journal import (
+    EntriesCompacted,
+    JournalEntry,
+    StoredSnapshot,
+    StoreFull,
+    StoreUnavailable,
+)
+from lb.registry import Command, Registry, Reply, apply, registry_from_dict, to_dict
+from lb.storage.atomic_file import Disk, decode_checksummed, encode_checksummed
 from simulator.virtual_loop import pass_time
 
 
@@ -20,7 +26,7 @@ class Store:
 
     def __init__(self) -> None:
         self.entries: list[JournalEntry] = []
-        self.saved = Saved(0, Replay(Registry(id="g")).frozen().encode(), 1)
+        self.saved = StoredSnapshot(0, JournalState(Registry(id="g")).snapshot().encode(), 1)
         self.news = asyncio.Event()
         self.position = 0
         self.away = self.full = self.deaf = self.silent = self.twice = False
@@ -53,7 +59,7 @@ class MemoryJournal:
 
     def _require(self) -> None:
         if self._store.away or self.cut_off:
-            raise StoreAway("the store is unreachable", perhaps=False)
+            raise StoreUnavailable("the store is unreachable", maybe_applied=False)
 
     async def append(self, name: str, data: bytes) -> None:
         self._require()
@@ -67,31 +73,31 @@ class MemoryJournal:
             store.entries.append(JournalEntry(store.position, data))
         store.tell()
         if store.deaf:
-            raise StoreAway("no answer")
+            raise StoreUnavailable("no answer")
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         while True:
             self._require()
             found = [each for each in self._store.entries if each.position >= start]
             if start and (not found or found[0].position != start):
-                raise EntriesGone
+                raise EntriesCompacted
             if found and not self._store.silent:
                 yield found
                 start = found[-1].position
             await self._store.news.wait()
 
-    async def newest(self) -> int:
+    async def last_position(self) -> int:
         self._require()
         return self._store.position
 
-    async def snapshot(self) -> Saved | None:
+    async def snapshot(self) -> StoredSnapshot | None:
         self._require()
         return self._store.saved
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         if replaces != self._store.saved.version:
             return False
-        self._store.saved = Saved(position, data, replaces + 1)
+        self._store.saved = StoredSnapshot(position, data, replaces + 1)
         return True
 
     async def trim(self, position: int) -> None:
@@ -105,14 +111,16 @@ class FileStore:
     def __init__(self, data_dir: Path, disk: Disk | None = None) -> None:
         self._disk, self._path = disk or Disk(), data_dir / "registry.json"
         data = self._disk.read(self._path)
-        self.registry = registry_from_plain(unseal(data)[1]) if data else Registry(id="0" * 32)
+        self.registry = (
+            registry_from_dict(decode_checksummed(data)[1]) if data else Registry(id="0" * 32)
+        )
         self._subscribers: list[OnChange] = []
 
     async def propose(self, command: Command) -> Reply:
         before = self.registry
         registry, reply = apply(before, command)
         if registry is not before:
-            self._disk.replace(self._path, seal(1, to_plain(registry)))
+            self._disk.replace(self._path, encode_checksummed(1, to_dict(registry)))
             self.registry = registry
         if registry.revision != before.revision:
             for on_change in self._subscribers:

@@ -13,18 +13,18 @@ import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.bootstrap import (
-    ASK_EVERY,
-    ASK_SECONDS_MAX,
-    ELECTION,
-    Formation,
+    DEFAULT_ELECTION,
+    QUERY_INTERVAL_S,
+    QUERY_TIMEOUT_S,
+    Bootstrap,
     WhoReply,
 )
-from lb.cluster.member import Group, Trouble
-from lb.cluster.operations import FOUND_SECONDS_MAX, GroupOperations
+from lb.cluster.member import ClusterMember, HaltReason
+from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.proposals import RefusedError
-from lb.cluster.raft_replica import Replica
-from lb.cluster.transport.resolver import LOOKUP_SECONDS_MAX
-from lb.config.cluster import Group as GroupConfig
+from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.transport.resolver import LOOKUP_TIMEOUT_S
+from lb.config.cluster import Cluster as GroupConfig
 from lb.errors import StartError
 
 CONFIG = GroupConfig.model_validate(
@@ -35,18 +35,18 @@ CONFIG = GroupConfig.model_validate(
 @asynccontextmanager
 async def forming(
     folder: Path, answers: dict[str, WhoReply]
-) -> AsyncIterator[tuple[Group, Formation]]:
+) -> AsyncIterator[tuple[ClusterMember, Bootstrap]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
     folder.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
-    group = Group(folder, "a", lambda: CONFIG, lambda: 1_000.0)
+    group = ClusterMember(folder, "a", lambda: CONFIG, lambda: 1_000.0)
     await group.open()
 
     async def ask(address: str) -> WhoReply | None:
         return answers.get(address)
 
-    cast(Any, group.formation).ask = ask
+    cast(Any, group.bootstrap).ask = ask
     try:
-        yield group, group.formation
+        yield group, group.bootstrap
     finally:
         await group.close()
 
@@ -54,15 +54,15 @@ async def forming(
 async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Path) -> None:
     answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
     async with forming(tmp_path / "d", answers) as (group, formation):
-        formation._now = True
-        await formation._look_around()
+        formation._forced = True
+        await formation._attempt_join_or_bootstrap()
         assert group.replica is None
-        assert formation.waiting.for_ == ("the cluster leader",)
+        assert formation.waiting.awaited == ("the cluster leader",)
 
 
 def test_bootstrap_request_outlasts_a_discovery_round() -> None:
     """It is handled when the round ends, so dead name servers must not make it fail."""
-    assert LOOKUP_SECONDS_MAX + ASK_SECONDS_MAX + ASK_EVERY < FOUND_SECONDS_MAX
+    assert LOOKUP_TIMEOUT_S + QUERY_TIMEOUT_S + QUERY_INTERVAL_S < BOOTSTRAP_TIMEOUT_S
 
 
 async def test_rejected_bootstrap_request_does_not_run_later(
@@ -70,13 +70,13 @@ async def test_rejected_bootstrap_request_does_not_run_later(
 ) -> None:
     answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
     async with forming(tmp_path / "d", answers) as (group, formation):
-        monkeypatch.setattr("lb.cluster.operations.FOUND_SECONDS_MAX", 0.05)
+        monkeypatch.setattr("lb.cluster.operations.BOOTSTRAP_TIMEOUT_S", 0.05)
         with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
-            await GroupOperations(group).found(BY)
+            await ClusterOperations(group).bootstrap(BY)
         answers.clear()
-        await formation._look_around()
+        await formation._attempt_join_or_bootstrap()
         assert group.replica is None
-        assert formation.waiting.for_ == ("b",)
+        assert formation.waiting.awaited == ("b",)
 
 
 async def test_recovering_member_still_reports_that_it_has_a_cluster(
@@ -84,9 +84,9 @@ async def test_recovering_member_still_reports_that_it_has_a_cluster(
 ) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
-        desk = GroupOperations(group)
-        await group.end_replica()
-        said = await desk.methods()["who"](group._claim(), {})
+        desk = ClusterOperations(group)
+        await group.stop_replica()
+        said = await desk.rpc_handlers()["who"](group._own_claim(), {})
         assert said["group"] == group.registry.id
 
 
@@ -101,21 +101,21 @@ async def test_failed_recovery_leaves_the_member_unchanged(
             raise StartError("no room", "make some")
 
         with monkeypatch.context() as patch:
-            patch.setattr(group.files, "found", full)
+            patch.setattr(group.files, "create_bootstrap_log", full)
             with pytest.raises(StartError, match="no room"):
-                await GroupOperations(group).recover((), BY)
-        await group.until(lambda: group.has_leader, 30)
+                await ClusterOperations(group).recover((), BY)
+        await group.wait_until(lambda: group.has_leader, 30)
         assert group.registry.id == before
         await group.propose(put("10.0.0.2:80"))
-        told = await GroupOperations(group).recover((), BY)
+        told = await ClusterOperations(group).recover((), BY)
         assert told["cluster"] != before
 
 
 async def test_halted_member_cannot_be_used_for_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        group.trouble = Trouble("stopped-apply", "an entry is not known")
+        group.halted = HaltReason("stopped-apply", "an entry is not known")
         with pytest.raises(RefusedError, match="not participating"):
-            await GroupOperations(group).recover((), BY)
+            await ClusterOperations(group).recover((), BY)
 
 
 async def test_new_cluster_is_shown_immediately_after_recovery(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ async def test_new_cluster_is_shown_immediately_after_recovery(tmp_path: Path) -
         await group.propose(file("10.0.0.1:80"))
         shown: list[int] = []
         group.subscribe(lambda registry: shown.append(registry.revision))
-        told = await GroupOperations(group).recover((), BY)
+        told = await ClusterOperations(group).recover((), BY)
         await asyncio.sleep(0)
         assert shown[-1] == told["revision"]
 
@@ -136,7 +136,7 @@ async def test_log_of_another_member_is_not_used(tmp_path: Path) -> None:
     (tmp_path / "d" / "raft").rename(tmp_path / "old")
     (tmp_path / "e" / "raft").rename(tmp_path / "d" / "raft")
     async with alone(tmp_path / "d") as group:
-        standing = GroupOperations(group).standing()
+        standing = ClusterOperations(group).status()
         assert standing.state == "damaged"
         assert "member.json" in standing.detail
         assert backends(group) == {"10.0.0.1:80"}
@@ -179,15 +179,15 @@ async def test_cluster_keeps_its_initial_election_algorithm(
         address = "127.0.0.1:1"
         said = {"listen": address, "members": {"a": address}, "election": told}
         config = GroupConfig.model_validate(said)
-        group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+        group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
         await group.open()
-        assert isinstance(group.replica, Replica)
+        assert isinstance(group.replica, RaftReplica)
         assert group.replica.node.config.election == group.registry.election
         await group.close()
         return group.registry.election
 
     founded = await rule_with(first)
-    assert founded == (first or ELECTION)
+    assert founded == (first or DEFAULT_ELECTION)
     assert await rule_with(None) == founded
     assert "cluster.election" not in caplog.text
     assert await rule_with("raft" if founded == "paxos" else "paxos") == founded

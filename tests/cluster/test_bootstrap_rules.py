@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.cluster.bootstrap import (
+    CreateCluster,
     Decision,
-    FoundGroup,
-    Join,
+    JoinCluster,
     Wait,
     WhoReply,
-    decide,
-    next_address,
+    choose_peer_address,
+    decide_join_or_bootstrap,
 )
 
 LISTED = {"a": "h1:1", "b": "h2:1", "c": "h3:1"}
@@ -25,94 +25,96 @@ def without(name: str) -> dict[str, WhoReply]:
 
 
 def test_first_name_bootstraps_if_all_others_are_empty() -> None:
-    assert decide("a", LISTED, (), without("a")) == FoundGroup()
+    assert decide_join_or_bootstrap("a", LISTED, (), without("a")) == CreateCluster()
 
 
 def test_member_with_the_newest_state_bootstraps_after_log_loss() -> None:
     known = {"a": 5, "b": 70, "c": 7}
-    answers = {at: WhoReply(name, knows=("g", known[name])) for name, at in LISTED.items()}
+    answers = {at: WhoReply(name, last_good=("g", known[name])) for name, at in LISTED.items()}
 
-    assert decide("b", LISTED, (), answers, 70) == FoundGroup()
+    assert decide_join_or_bootstrap("b", LISTED, (), answers, 70) == CreateCluster()
     for name in "ac":
-        decision = decide(name, LISTED, (), answers, known[name])
+        decision = decide_join_or_bootstrap(name, LISTED, (), answers, known[name])
         assert isinstance(decision, Wait)
-        assert decision.for_ == ("b",)
+        assert decision.awaited == ("b",)
 
 
 def test_other_members_wait_for_the_bootstrap() -> None:
-    decision = decide("b", LISTED, (), without("b"))
+    decision = decide_join_or_bootstrap("b", LISTED, (), without("b"))
 
     assert isinstance(decision, Wait)
-    assert decision.for_ == ("a",)
+    assert decision.awaited == ("a",)
 
 
 def test_no_bootstrap_while_a_listed_member_is_unresponsive() -> None:
     answers = {"h2:1": WhoReply("b")}
 
-    assert decide("a", LISTED, (), answers) == Wait(("c",))
+    assert decide_join_or_bootstrap("a", LISTED, (), answers) == Wait(("c",))
 
 
 def test_existing_cluster_is_joined_despite_unresponsive_members() -> None:
-    answers = {"h2:1": WhoReply("b", group="g", leader="h2:1")}
+    answers = {"h2:1": WhoReply("b", cluster="g", leader="h2:1")}
 
-    assert decide("a", LISTED, (), answers) == Join("g", "h2:1")
+    assert decide_join_or_bootstrap("a", LISTED, (), answers) == JoinCluster("g", "h2:1")
 
 
 def test_leaderless_cluster_is_awaited_and_not_bootstrapped_again() -> None:
-    answers = {"h2:1": WhoReply("b", group="g"), "h3:1": WhoReply("c")}
+    answers = {"h2:1": WhoReply("b", cluster="g"), "h3:1": WhoReply("c")}
 
-    assert isinstance(decide("a", LISTED, (), answers), Wait)
+    assert isinstance(decide_join_or_bootstrap("a", LISTED, (), answers), Wait)
 
 
 def test_cluster_is_also_found_through_a_join_address() -> None:
-    assert decide("z", {}, ("h9:1",), {"h9:1": WhoReply("x", "g", "h8:1")}) == Join("g", "h8:1")
+    assert decide_join_or_bootstrap(
+        "z", {}, ("h9:1",), {"h9:1": WhoReply("x", "g", "h8:1")}
+    ) == JoinCluster("g", "h8:1")
 
 
 def test_join_only_instance_never_bootstraps() -> None:
-    decision = decide("z", {}, ("h9:1",), {"h9:1": WhoReply("x")})
+    decision = decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": WhoReply("x")})
 
     assert isinstance(decision, Wait)
-    assert decision.for_ == ("h9:1",)
+    assert decision.awaited == ("h9:1",)
 
 
 def test_two_clusters_are_reported_with_a_hint_to_wipe_one() -> None:
     answers = {"h2:1": WhoReply("b", "g", "h2:1"), "h3:1": WhoReply("c", "k", "h3:1")}
 
-    decision = decide("a", LISTED, (), answers)
+    decision = decide_join_or_bootstrap("a", LISTED, (), answers)
 
     assert isinstance(decision, Wait)
-    assert "b (h2:1) is in cluster g" in decision.why
-    assert "c (h3:1) is in cluster k" in decision.why
-    assert "remove raft/" in decision.why
+    assert "b (h2:1) is in cluster g" in decision.reason
+    assert "c (h3:1) is in cluster k" in decision.reason
+    assert "remove raft/" in decision.reason
 
 
 def test_address_with_the_wrong_identity_does_not_count_as_a_member() -> None:
     answers = {**without("a"), "h3:1": WhoReply("d")}
 
-    decision = decide("a", LISTED, (), answers)
+    decision = decide_join_or_bootstrap("a", LISTED, (), answers)
 
     assert isinstance(decision, Wait)
-    assert 'but that instance is named "d"' in decision.why
+    assert 'but that instance is named "d"' in decision.reason
 
 
 def test_unlisted_instance_does_not_bootstrap() -> None:
-    decision = decide("z", LISTED, (), EMPTY)
+    decision = decide_join_or_bootstrap("z", LISTED, (), EMPTY)
 
     assert isinstance(decision, Wait)
-    assert '"z" is not listed in cluster.members' in decision.why
+    assert '"z" is not listed in cluster.members' in decision.reason
 
 
 def test_instance_that_lists_only_itself_bootstraps() -> None:
-    assert decide("a", {"a": "h1:1"}, (), {}) == FoundGroup()
+    assert decide_join_or_bootstrap("a", {"a": "h1:1"}, (), {}) == CreateCluster()
 
 
 @given(st.dictionaries(st.sampled_from(sorted(LISTED)), st.booleans()))
 def test_at_most_one_member_bootstraps_and_only_if_all_respond(heard: dict[str, bool]) -> None:
     def decision_of(own: str) -> Decision:
         answers = {LISTED[name]: WhoReply(name) for name, up in heard.items() if up and name != own}
-        return decide(own, LISTED, (), answers)
+        return decide_join_or_bootstrap(own, LISTED, (), answers)
 
-    founders = [own for own in LISTED if decision_of(own) == FoundGroup()]
+    founders = [own for own in LISTED if decision_of(own) == CreateCluster()]
 
     assert founders in ([], ["a"])
     if founders:
@@ -133,4 +135,4 @@ def test_at_most_one_member_bootstraps_and_only_if_all_respond(heard: dict[str, 
 def test_member_is_dialled_at_registry_and_configured_addresses(
     last: str, reached: bool, next_one: str
 ) -> None:
-    assert next_address("agreed", "told", last, reached=reached) == next_one
+    assert choose_peer_address("agreed", "told", last, reached=reached) == next_one

@@ -15,15 +15,15 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
-from lb.cluster import recovery as disaster
-from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGood
+from lb.cluster import recovery
+from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
-from lb.cluster.operations import GroupOperations
+from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import NoQuorum, RefusedError
-from lb.cluster.raft_replica import Replica
+from lb.cluster.raft_replica import RaftReplica
 from lb.errors import StartError
 from lb.registry import (
-    Changed,
+    ChangeStamp,
     Member,
     Registry,
 )
@@ -41,7 +41,7 @@ async def test_damaged_log_keeps_serving_and_commits_nothing(tmp_path: Path) -> 
     os.utime(tmp_path / "d" / "last-good.json", (900, 900))  # The current time is 1,000.
 
     async with alone(tmp_path / "d") as group:
-        standing = GroupOperations(group).standing()
+        standing = ClusterOperations(group).status()
         assert standing.state == standing.role == "damaged"
         assert 100 <= standing.age_s < 200  # Measured from the write, not from startup.
         assert "wal-0000000001, byte " in standing.detail
@@ -55,7 +55,7 @@ async def test_failed_disk_is_not_read_again(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
     async with alone(tmp_path / "d", "the disk failed") as group:
-        assert GroupOperations(group).standing().state == "damaged"
+        assert ClusterOperations(group).status().state == "damaged"
         assert backends(group) == {"10.0.0.1:80"}
 
 
@@ -76,19 +76,19 @@ def to_be_read_only(disk: Path) -> None:
 
 async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) -> None:
     """Otherwise health checks and the admin API would be down until the disk is fixed."""
-    folder = own_disk / "d"
-    lock_data_dir(folder, wait=0).release()
-    async with alone(folder) as group:
+    directory = own_disk / "d"
+    lock_data_dir(directory, wait=0).release()
+    async with alone(directory) as group:
         await group.propose(file("10.0.0.1:80"))
     to_be_read_only(own_disk)
     with pytest.raises(StartError, match="Read-only"):
-        lock_data_dir(folder, wait=0)
+        lock_data_dir(directory, wait=0)
     with pytest.raises(StartError, match="Read-only"):
-        async with alone(folder):
+        async with alone(directory):
             pass
-    with lock_data_dir(folder, wait=0, serving=True):
-        async with alone(folder, serving=True) as group:
-            standing = GroupOperations(group).standing()
+    with lock_data_dir(directory, wait=0, serving=True):
+        async with alone(directory, serving=True) as group:
+            standing = ClusterOperations(group).status()
             assert (standing.state, backends(group)) == ("damaged", {"10.0.0.1:80"})
             assert "Read-only" in standing.detail
 
@@ -101,7 +101,7 @@ async def test_data_synced_before_a_failed_sync_outlives_the_log(
     """`last-good.json` is written some time after a change, and the process exited first."""
     addresses = [f"10.0.0.{number}:80" for number in range(1, 7)]
     with monkeypatch.context() as patch:
-        patch.setattr(LastGood, "keep", lambda *_: None)
+        patch.setattr(LastGoodFile, "schedule_write", lambda *_: None)
         async with alone(tmp_path / "d") as group:
             await group.propose(file(addresses[0]))
             for address in addresses[1:]:
@@ -109,7 +109,7 @@ async def test_data_synced_before_a_failed_sync_outlives_the_log(
     if not told:
         (tmp_path / "d" / "raft" / "condemned").write_text("a sync failed")
     async with alone(tmp_path / "d", told) as group:
-        assert GroupOperations(group).standing().state == "damaged"
+        assert ClusterOperations(group).status().state == "damaged"
         assert backends(group) == set(addresses)
     shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
     async with alone(tmp_path / "d") as group:
@@ -148,12 +148,12 @@ async def test_surviving_member_becomes_a_single_member_cluster(tmp_path: Path) 
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry
-        told = await GroupOperations(group).recover((), BY)
+        told = await ClusterOperations(group).recover((), BY)
 
         assert told["revision"] >= before.revision + 1_000_000
         assert told["cluster"] == group.registry.id != before.id
         assert backends(group) == {"10.0.0.1:80"}
-        await group.until(lambda: group.has_leader, 5)
+        await group.wait_until(lambda: group.has_leader, 5)
         await group.propose(put("10.0.0.2:80"))
     async with alone(tmp_path / "d") as group:
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
@@ -171,7 +171,7 @@ async def test_recovery_keeps_everything_that_was_served(tmp_path: Path) -> None
     shutil.copy(new / LAST_GOOD_FILE, old)
     async with alone(old) as group:
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
-        await GroupOperations(group).recover((), BY)
+        await ClusterOperations(group).recover((), BY)
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
@@ -201,12 +201,12 @@ async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> No
         await group.propose(file("10.0.0.1:80"))
         assert group.identity is not None
         kept, identity = group.registry, group.identity
-    other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+    other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
     kept = replace(kept, revision=99, members={**kept.members, 2: other})
-    LastGood(tmp_path / "d").write(kept, ("log", 1_000, 1))
+    LastGoodFile(tmp_path / "d").write(kept, ("log", 1_000, 1))
     for _ in range(2):  # The state survives a restart.
         async with alone(tmp_path / "d") as group:
-            standing = GroupOperations(group).standing()
+            standing = ClusterOperations(group).status()
             assert standing.state == "stopped-apply"
             assert "is older than its last-good.json" in standing.detail
             assert "remove raft/" in standing.detail
@@ -216,13 +216,13 @@ async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> No
 
 async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) -> None:
     """The saved registry belongs to its previous log and does not describe the new one."""
-    stamp = Changed(BY, 0, 0.0)
+    stamp = ChangeStamp(BY, 0, 0.0)
     before = {n: Member(n, name, "", voter=True, changed=stamp) for n, name in ((1, "a"), (2, "b"))}
     kept = Registry(id="0" * 32, revision=99, members=before)
-    LastGood(tmp_path).write(kept, ("log", 1_000, 5))
-    IdentityFiles(tmp_path).join(MemberIdentity(kept.id, 7, MemberStage.JOINING))
+    LastGoodFile(tmp_path).write(kept, ("log", 1_000, 5))
+    IdentityFiles(tmp_path).create_empty_log(MemberIdentity(kept.id, 7, MemberStage.JOINING))
     async with alone(tmp_path) as group:
-        assert group.trouble is None
+        assert group.halted is None
         assert group.replica is not None
         assert group.registry == kept
 
@@ -236,10 +236,10 @@ async def test_member_keeps_working_if_recovery_finds_a_full_disk(
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
         with monkeypatch.context() as patch:
-            patch.setattr(group.files, "set_aside", full)
+            patch.setattr(group.files, "move_log_aside", full)
             with pytest.raises(RefusedError, match="no room"):
-                await GroupOperations(group).recover((), BY)
-        await group.until(lambda: group.has_leader, 5)
+                await ClusterOperations(group).recover((), BY)
+        await group.wait_until(lambda: group.has_leader, 5)
         await group.propose(put("10.0.0.2:80"))
 
 
@@ -249,8 +249,8 @@ async def test_cancelled_caller_leaves_no_partial_recovery(tmp_path: Path) -> No
         before = group.registry.id
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
-                await GroupOperations(group).recover((), BY)
-        await group.until(lambda: group.has_leader and group.registry.id != before, 5)
+                await ClusterOperations(group).recover((), BY)
+        await group.wait_until(lambda: group.has_leader and group.registry.id != before, 5)
         await group.propose(put("10.0.0.2:80"))
 
 
@@ -258,7 +258,7 @@ async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
     """Otherwise a log would be opened without its lock, and its threads would block exit."""
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
-        recovery = asyncio.create_task(GroupOperations(group).recover((), BY))
+        recovery = asyncio.create_task(ClusterOperations(group).recover((), BY))
         while group.replica is not None:  # noqa: ASYNC110  # No event signals this.
             await asyncio.sleep(0)
     assert group.replica is None
@@ -273,16 +273,16 @@ async def test_repeated_recovery_requests_recover_once(
     async def look_for(*_: object) -> None:
         await asyncio.wait_for(asked.wait(), 5)
 
-    monkeypatch.setattr(disaster, "look_for", look_for)
+    monkeypatch.setattr(recovery, "probe_member", look_for)
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
-        assert isinstance(group.replica, Replica)
-        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        assert isinstance(group.replica, RaftReplica)
+        other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
         machine = group.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        group.routed.follow(machine.registry)
+        group.active.update(machine.registry)
         asked = asyncio.Event()
-        operations = GroupOperations(group)
+        operations = ClusterOperations(group)
         with monkeypatch.context() as patch:
             patch.setattr(group, "peers", SimpleNamespace(meet=lambda _: None, connected={}))
             both = [asyncio.ensure_future(operations.recover(("b",), BY)) for _ in range(2)]

@@ -10,14 +10,14 @@ from typing import cast
 import pytest
 from next_version import NEXT, next_version
 
-from lb.cluster.member import Group
-from lb.cluster.member_monitor import OtherMembers
+from lb.cluster.member import ClusterMember
+from lb.cluster.member_monitor import MemberMonitor
 from lb.cluster.proposals import RefusedError
-from lb.registry import LEVEL, By, Changed, Command, Member, Registry
+from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Command, Member, Registry
 from simulator.virtual_loop import run_virtually
 
-BY = By(member="c", source="api")
-STAMP = Changed(By(), 1, 0.0)
+BY = Actor(member="c", source="api")
+STAMP = ChangeStamp(Actor(), 1, 0.0)
 
 
 class Newcomer:
@@ -35,15 +35,15 @@ class Newcomer:
         self.proposed.append(command)
 
 
-def others_of(replica: Newcomer, say: Callable[[], int] = lambda: LEVEL) -> OtherMembers:
+def others_of(replica: Newcomer, say: Callable[[], int] = lambda: FEATURE_LEVEL) -> MemberMonitor:
     """Return the view that `c` has of `a` and `b`; `say` is the level that `b` reports."""
 
-    class Others(OtherMembers):
-        async def ask(self) -> None:
-            self.news["b"]["level"] = say()
+    class Others(MemberMonitor):
+        async def poll_members(self) -> None:
+            self.reports["b"]["level"] = say()
 
     group = SimpleNamespace(name="c", member=lambda: replica, wall=lambda: 1.0)
-    return Others(cast(Group, group))
+    return Others(cast(ClusterMember, group))
 
 
 def test_new_member_does_not_assume_it_is_alone() -> None:
@@ -52,9 +52,9 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
     async def work() -> None:
         replica = Newcomer()
         others = others_of(replica)
-        others.news = {"a": {"level": LEVEL}, "b": {"level": LEVEL}}
+        others.reports = {"a": {"level": FEATURE_LEVEL}, "b": {"level": FEATURE_LEVEL}}
         with pytest.raises(RefusedError, match=r"some members do not support this .*: a, b"):
-            await others.require_level(NEXT, BY)
+            await others.require_feature_level(NEXT, BY)
         assert not replica.proposed
 
     run_virtually(work())
@@ -64,10 +64,10 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
 def test_members_are_queried_again_before_raising_the_level(put_back: bool) -> None:
     async def work() -> None:
         replica = Newcomer()
-        others = others_of(replica, lambda: LEVEL if put_back else NEXT)
-        others.news = {name: {"voter": True, "level": NEXT} for name in "ab"}
+        others = others_of(replica, lambda: FEATURE_LEVEL if put_back else NEXT)
+        others.reports = {name: {"voter": True, "level": NEXT} for name in "ab"}
         with next_version(), pytest.raises(RefusedError) if put_back else nullcontext():
-            await others.require_level(NEXT, BY)
+            await others.require_feature_level(NEXT, BY)
         assert bool(replica.proposed) is not put_back
 
     run_virtually(work())

@@ -12,17 +12,17 @@ from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome
-from lb.cluster.raft_replica import Outside
-from lb.cluster.replay import ItemKind, Replay, decode_batch
-from lb.cluster.state_machine import Applied
+from lb.cluster.raft_replica import ReplicaCallbacks
+from lb.cluster.replay import ItemKind, JournalState, decode_batch
+from lb.cluster.state_machine import AppliedEntry
 from lb.raft.codec import encode
 from lb.raft.membership import MemberChange
 from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
-from lb.registry import ApplyFile, By, encode_member
+from lb.registry import Actor, ApplyFile, encode_member
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 
-BY = By(member="a", source="api")
+BY = Actor(member="a", source="api")
 PATIENCE = 60.0
 LOOP_FACTORY = VirtualLoop  # With real time, a busy machine could elect a different leader.
 
@@ -31,7 +31,7 @@ class Box:
     """One instance and the notifications from its replica."""
 
     def __init__(self, store: Store, id_: int) -> None:
-        self.applied: list[Applied] = []
+        self.applied: list[AppliedEntry] = []
         self.strayed: list[str] = []
         self.halted: list[str] = []
         self.reached: set[int] = {1, 2, 3}
@@ -39,15 +39,15 @@ class Box:
         self.id = id_
 
     async def start(self) -> JournalReplica:
-        outside = Outside(
+        outside = ReplicaCallbacks(
             send=self.send,
-            reaches=lambda member: member in self.reached,
-            applied=self.applied.extend,
-            restored=lambda _: None,
-            looked=lambda _: None,
-            halted=lambda why, _: self.halted.append(why),
+            is_connected=lambda member: member in self.reached,
+            on_applied=self.applied.extend,
+            on_restored=lambda _: None,
+            on_role_change=lambda _: None,
+            on_halted=lambda why, _: self.halted.append(why),
         )
-        replay = Replay.decode(self.store.saved.position, self.store.saved.data)
+        replay = JournalState.decode(self.store.saved.position, self.store.saved.data)
         self.journal = MemoryJournal(self.store)
         self.replica = JournalReplica(self.journal, replay, self.id, outside, self.strayed.append)
         self.store.boxes[self.id] = self
@@ -61,7 +61,7 @@ class Box:
         return to in self.reached
 
     def hear(self, frm: int, data: bytes) -> None:
-        self.replica.hear(frm, data)
+        self.replica.on_message(frm, data)
 
     async def write(self, name: str, term: int = 0) -> None:
         command = ApplyFile(upstream=name, by=BY, at=1.0, remembered=None, said=())
@@ -89,8 +89,8 @@ async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
         for box in made:
             await box.start()
             context = encode_member(f"m{box.id}", "", BY, 1.0)
-            await box.replica.change(MemberChange.ADD_LEARNER, box.id, context)
-        await until(lambda: any(box.replica.leads for box in made))
+            await box.replica.change_membership(MemberChange.ADD_LEARNER, box.id, context)
+        await until(lambda: any(box.replica.is_leader for box in made))
         yield made
     finally:
         for box in made:
@@ -99,20 +99,20 @@ async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_replica, "LOOK_EVERY", 0.01)
-    monkeypatch.setattr(journal_replica, "STORE_EVERY", 0.01)
-    monkeypatch.setattr(journal_replica, "AGAIN_SECONDS", 0.01)
-    monkeypatch.setattr(journal_replica, "SILENT_SECONDS", 0.02)
-    monkeypatch.setattr(journal_replica, "ASKED_SECONDS", 0.05)
-    monkeypatch.setattr(journal_replica, "TRUST_SECONDS", 0.05)
+    monkeypatch.setattr(journal_replica, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(journal_replica, "STORE_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(journal_replica, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(journal_replica, "PROBE_AFTER_S", 0.02)
+    monkeypatch.setattr(journal_replica, "PROBE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(journal_replica, "PROBE_VALID_S", 0.05)
 
 
 async def test_all_members_converge() -> None:
     async with boxes(Store(), 3) as (a, b, c):
         await asyncio.gather(*(box.write(f"u{n}{box.id}") for n in range(50) for box in (a, b)))
-        await c.replica.confirm()
+        await c.replica.read_barrier()
         assert len(c.upstreams) == 100
-        await a.replica.confirm()
+        await a.replica.read_barrier()
         assert a.replica.registry == c.replica.registry
         with pytest.raises(RefusedError, match="bytes in the store"):
             await a.write("x" * 5_000)
@@ -162,7 +162,7 @@ async def write_much(made: Sequence[Box]) -> None:
             for writer in range(10):
                 tasks.create_task(write(box, writer))
     for box in made:
-        await box.replica.confirm()
+        await box.replica.read_barrier()
         written = [each for each in box.applied if each.command is not None]
         assert len(box.upstreams) == len(written) == 100 * len(made)
 
@@ -178,17 +178,17 @@ async def test_members_share_entries() -> None:
 async def test_sender_appends_what_the_leader_does_not(
     monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
-    monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", 0.02)
+    monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", 0.02)
     store = shared_store()
     async with boxes(store, 3) as made:
-        leader = next(box for box in made if box.replica.leads)
+        leader = next(box for box in made if box.replica.is_leader)
         kept: list[tuple[int, bytes]] = []
         monkeypatch.setattr(leader, "hear", lambda *words: kept.append(words))
         await write_much(made)
         assert kept
         if late:
             for words in kept:
-                leader.replica.hear(*words)
+                leader.replica.on_message(*words)
             await leader.write("last")
             assert ItemKind.BATCH in said(store)
             assert sum(each.command is not None for each in leader.applied) == 301
@@ -197,9 +197,9 @@ async def test_sender_appends_what_the_leader_does_not(
 async def test_stopping_leader_releases_forwarded_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", PATIENCE)
+    monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", PATIENCE)
     async with boxes(shared_store(), 3) as made:
-        leader = next(box for box in made if box.replica.leads)
+        leader = next(box for box in made if box.replica.is_leader)
         others = [box for box in made if box is not leader]
         handed = asyncio.Event()
         monkeypatch.setattr(leader, "hear", lambda *_: handed.set())
@@ -208,17 +208,17 @@ async def test_stopping_leader_releases_forwarded_writes(
         await leader.replica.close()
         for box in others:
             box.reached.discard(leader.id)
-            box.replica.miss(leader.id)
+            box.replica.on_peer_exited(leader.id)
         await writing
 
 
 async def test_member_reports_a_store_known_to_be_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "ALONE_SECONDS", 0.0)
+    monkeypatch.setattr(journal_replica, "DIRECT_APPEND_S", 0.0)
     store = shared_store()
     async with boxes(store, 2) as made:
-        other = next(box for box in made if not box.replica.leads)
+        other = next(box for box in made if not box.replica.is_leader)
         store.full = True
         with pytest.raises(NotStored, match="no room"):
             await other.write("first")
@@ -233,8 +233,8 @@ async def test_unreadable_batch_from_another_member_is_rejected() -> None:
         for data in (b"\x01", b"\x63" + bytes(16), bytes(5_000)):
             entry = LogEntry(0, 0, EntryKind.NORMAL, data)
             message = Message(MessageType.PROPOSE, 2, 1, 1, entries=(entry,))
-            a.replica.hear(2, encode(message))
-        a.replica.hear(2, b"nothing")
+            a.replica.on_message(2, encode(message))
+        a.replica.on_message(2, b"nothing")
         await a.write("one")
         assert ItemKind.BATCH not in said(store)
 
@@ -246,31 +246,31 @@ async def test_duplicate_entry_is_applied_once(fault: str) -> None:
         setattr(store, fault, True)
         await a.write("one")
         setattr(store, fault, False)
-        await b.replica.confirm()
+        await b.replica.read_barrier()
         assert sum(each.changed for each in b.applied) == 3  # Two member additions came first.
 
 
 async def test_unreachable_or_full_store_is_reported_and_recovers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 0.2)
     store = Store()
     async with boxes(store) as (a, _):
         store.away = True
         with pytest.raises(NoQuorum, match="the store is unreachable"):
             await a.write("one")
         with pytest.raises(NoQuorum):
-            await a.replica.confirm()
-        assert not a.replica.decides
+            await a.replica.read_barrier()
+        assert not a.replica.has_quorum
         store.away = False
-        await until(lambda: a.replica.decides)
+        await until(lambda: a.replica.has_quorum)
         store.full = True
         with pytest.raises(NotStored, match="no room"):
             await a.write("two")
-        assert "no room" in a.replica.complaint
+        assert "no room" in a.replica.store_error
         store.full = False
-        await until(lambda: a.replica.decides)
-        monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 20.0)
+        await until(lambda: a.replica.has_quorum)
+        monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 20.0)
         await a.write("three")
         assert a.upstreams == {"three"}
 
@@ -278,7 +278,7 @@ async def test_unreachable_or_full_store_is_reported_and_recovers(
 async def test_unacknowledged_write_has_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 0.2)
     store = Store()
     async with boxes(store) as (a, b):
         store.deaf = store.silent = True
@@ -303,15 +303,15 @@ async def test_silent_watch_is_read_again() -> None:
 async def test_former_leader_is_replaced_and_has_no_late_effects() -> None:
     store = Store()
     async with boxes(store) as (a, b):
-        old, new = (a, b) if a.replica.leads else (b, a)
+        old, new = (a, b) if a.replica.is_leader else (b, a)
         term = old.replica.term
         await old.write("in-time", term)
         new.reached = set()
         # The member responds to the liveness query.
-        await until(lambda: ItemKind.HERE in said(store))
-        assert old.replica.leads
+        await until(lambda: ItemKind.PROBE_REPLY in said(store))
+        assert old.replica.is_leader
         await old.replica.close()
-        await until(lambda: new.replica.leads)
+        await until(lambda: new.replica.is_leader)
         assert new.replica.term == term + 1
         with pytest.raises(NotStored, match="leader has changed"):
             await new.write("late", term)
@@ -328,10 +328,10 @@ async def test_long_absent_member_resumes_from_a_snapshot(
         await until(lambda: store.saved.position > 0 and store.entries[0].position > 3)
         late = Box(store, 9)
         await late.start()
-        await late.replica.confirm()
+        await late.replica.read_barrier()
         assert late.replica.registry == a.replica.registry
         await late.replica.close()
-        await b.replica.confirm()
+        await b.replica.read_barrier()
         assert b.replica.registry == a.replica.registry
 
 
@@ -339,7 +339,7 @@ async def test_diverged_history_is_not_followed() -> None:
     store = Store()
     async with boxes(store) as (a, b):
         await a.write("one")
-        await b.replica.confirm()
+        await b.replica.read_barrier()
         store.restore(2)
         await until(lambda: bool(a.strayed and b.strayed))
         assert "its entries differ" in a.strayed[0]
@@ -355,7 +355,7 @@ async def test_write_reported_as_failed_is_not_applied_later(
     async with boxes(store) as (a, _):
 
         async def write(name: str, patience: float) -> None:
-            monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", patience)
+            monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", patience)
             await a.write(name)
 
         store.away = True
@@ -383,29 +383,29 @@ async def test_full_store_may_have_accepted_an_unacknowledged_write() -> None:
 async def test_leader_reachable_only_through_the_store_keeps_leading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "ASKED_SECONDS", PATIENCE)
+    monkeypatch.setattr(journal_replica, "PROBE_TIMEOUT_S", PATIENCE)
     store = Store()
     async with boxes(store) as (a, b):
-        old, new = (a, b) if a.replica.leads else (b, a)
+        old, new = (a, b) if a.replica.is_leader else (b, a)
         term, new.reached = old.replica.term, set()
-        await until(lambda: ItemKind.HERE in said(store))
-        new.replica.miss(old.id)  # A firewall refuses connections to it.
+        await until(lambda: ItemKind.PROBE_REPLY in said(store))
+        new.replica.on_peer_exited(old.id)  # A firewall refuses connections to it.
         await new.write("one")
-        await old.replica.confirm()
+        await old.replica.read_barrier()
         assert old.replica.term == term
 
 
 async def test_leader_cut_off_from_the_store_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(journal_replica, "CUT_OFF_SECONDS", 0.05)
+    monkeypatch.setattr(journal_replica, "STEP_DOWN_AFTER_S", 0.05)
     async with boxes(Store(), 3) as made:
-        old = next(box for box in made if box.replica.leads)
+        old = next(box for box in made if box.replica.is_leader)
         term = old.replica.term
         old.journal.cut_off = True
-        await until(lambda: any(box.replica.leads for box in made if box is not old))
+        await until(lambda: any(box.replica.is_leader for box in made if box is not old))
         old.journal.cut_off = False
-        await until(lambda: not old.replica.leads)
+        await until(lambda: not old.replica.is_leader)
         assert old.replica.term == term + 1
 
 
@@ -418,8 +418,8 @@ async def test_call_during_close_gets_an_error(monkeypatch: pytest.MonkeyPatch) 
         return await asyncio.Event().wait()
 
     async with boxes(Store()) as (a, _):
-        monkeypatch.setattr(MemoryJournal, "newest", newest)
-        asking = asyncio.ensure_future(a.replica.confirm())
+        monkeypatch.setattr(MemoryJournal, "last_position", newest)
+        asking = asyncio.ensure_future(a.replica.read_barrier())
         await asked.wait()
         await a.replica.close()
         with pytest.raises(NoQuorum, match="has stopped"):
@@ -433,10 +433,10 @@ async def test_abandoned_store_gets_no_more_requests(monkeypatch: pytest.MonkeyP
     store = Store()
     async with boxes(store, 1) as (a,):
         store.away = True
-        asking = asyncio.ensure_future(a.replica.confirm())
-        await until(lambda: bool(a.replica.complaint))
+        asking = asyncio.ensure_future(a.replica.read_barrier())
+        await until(lambda: bool(a.replica.store_error))
         await a.replica.close()
-        monkeypatch.setattr(MemoryJournal, "newest", newest)
+        monkeypatch.setattr(MemoryJournal, "last_position", newest)
         with pytest.raises(NoQuorum, match="has stopped"):
             await asking
 
@@ -446,7 +446,7 @@ def test_wait_for_entries_fails_immediately_on_close() -> None:
         store, loop = Store(), asyncio.get_running_loop()
         replica = await Box(store, 1).start()
         store.silent, store.position = True, 3
-        asking = asyncio.ensure_future(replica.confirm())
+        asking = asyncio.ensure_future(replica.read_barrier())
         await pass_time(1.0)
         await replica.close()
         with pytest.raises(NoQuorum, match="has stopped"):

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from lb.cluster import last_known_good as last_good
-from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGood
+from lb.cluster import last_known_good
+from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.registry import Registry
 from lb.storage.atomic_file import Disk
 
@@ -32,20 +32,20 @@ class SlowDisk(Disk):
 async def test_slower_writes_happen_less_often(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, costs: float, writes: int
 ) -> None:
-    monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
-    monkeypatch.setattr(last_good, "WRITE_COSTS", costs)
+    monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 0.01)
+    monkeypatch.setattr(last_known_good, "WRITE_COST_FACTOR", costs)
     disk = SlowDisk()
-    kept = LastGood(tmp_path, disk)
+    kept = LastGoodFile(tmp_path, disk)
     loop = asyncio.get_running_loop()
     began = loop.time()
     revision = 0
     while loop.time() < began + 0.9 and disk.written < 3:
         revision += 1
-        kept.keep(Registry(id="g", revision=revision))
+        kept.schedule_write(Registry(id="g", revision=revision))
         await asyncio.sleep(0)
     assert disk.written == writes
     await kept.close()
-    read = LastGood(tmp_path).read()
+    read = LastGoodFile(tmp_path).read()
     assert read is not None
     assert read.revision == revision
     assert (tmp_path / LAST_GOOD_FILE).exists()
@@ -55,10 +55,10 @@ async def test_write_is_retried_when_disk_space_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next change may be months away, and the log may be lost before then."""
-    monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
+    monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 0.01)
     disk, refused = Disk(), asyncio.Event()
     loop = asyncio.get_running_loop()
-    kept = LastGood(tmp_path, disk)
+    kept = LastGoodFile(tmp_path, disk)
     with monkeypatch.context() as patch:
 
         def full(*_: object) -> None:
@@ -66,7 +66,7 @@ async def test_write_is_retried_when_disk_space_returns(
             raise OSError(errno.ENOSPC, "no room")
 
         patch.setattr(disk, "replace", full)
-        kept.keep(Registry(id="g", revision=7))
+        kept.schedule_write(Registry(id="g", revision=7))
         await asyncio.wait_for(refused.wait(), 10)
     async with asyncio.timeout(10):
         while not (tmp_path / LAST_GOOD_FILE).exists():  # noqa: ASYNC110

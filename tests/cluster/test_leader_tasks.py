@@ -14,28 +14,28 @@ import pytest
 from next_version import NEXT, next_version
 
 from cluster.test_raft_replica import until
-from lb.cluster.leader_tasks import LeaderTasks, Wish
+from lb.cluster.leader_tasks import LeaderTasks, MemberReport
 from lb.cluster.proposals import NoQuorum
-from lb.cluster.raft_replica import Replica
-from lb.cluster.state_machine import Applied
+from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.state_machine import AppliedEntry
 from lb.model import State
 from lb.raft.membership import MemberChange
 from lb.raft.messages import ConfState
 from lb.registry import (
-    LEVEL,
-    Asker,
+    FEATURE_LEVEL,
+    Actor,
     BackendEntry,
-    By,
-    Changed,
+    BackendFields,
+    ChangeStamp,
     Command,
-    EndIntents,
+    EndOverrides,
     ExpireLeases,
-    Fields,
     Lock,
+    LockRequest,
     Member,
     Outcome,
     PatchBackend,
-    RaiseLevel,
+    RaiseFeatureLevel,
     Registry,
     Reply,
     UpstreamEntry,
@@ -43,8 +43,8 @@ from lb.registry import (
 )
 from simulator.virtual_loop import pass_time, run_virtually
 
-BY = By(member="a", source="api")
-STAMP = Changed(By(), 1, 0.0)
+BY = Actor(member="a", source="api")
+STAMP = ChangeStamp(Actor(), 1, 0.0)
 OWN = Member(1, "a", "a:1", voter=True, changed=STAMP)
 
 
@@ -104,7 +104,7 @@ class Stage:
 
     def say(self, tasks: LeaderTasks, command: Command) -> None:
         self.registry, reply = apply(self.registry, command)
-        tasks.follow([Applied(9, self.term, self.registry, True, command, reply)])
+        tasks.on_registry_change([AppliedEntry(9, self.term, self.registry, True, command, reply)])
 
     def status(self) -> SimpleNamespace:
         self.looks += 1
@@ -121,9 +121,9 @@ class Stage:
 
 @asynccontextmanager
 async def leader_tasks(
-    stage: Stage, wishes: Callable[[], Mapping[str, Wish]] = dict
+    stage: Stage, wishes: Callable[[], Mapping[str, MemberReport]] = dict
 ) -> AsyncIterator[tuple[LeaderTasks, Clock]]:
-    made = LeaderTasks(cast(Replica, stage), 3, "a", wishes, stage.ask, lambda: 1.0)
+    made = LeaderTasks(cast(RaftReplica, stage), 3, "a", wishes, stage.ask, lambda: 1.0)
     clock = Clock()
     made._loop = cast(asyncio.AbstractEventLoop, clock)
     try:
@@ -155,7 +155,7 @@ def test_external_store_needs_no_polling_to_promote_learners() -> None:
 
 def drain(at: float) -> PatchBackend:
     return PatchBackend(
-        upstream="app", key="10.0.0.1:80", fields=Fields(state=State.DRAINING), lasts=10.0,
+        upstream="app", key="10.0.0.1:80", fields=BackendFields(state=State.DRAINING), lasts=10.0,
         by=BY, at=at, force=True,
     )  # fmt: skip
 
@@ -172,7 +172,7 @@ def test_drain_duration_ignores_the_clock_of_the_receiving_member(
             await pass_time(9.0)
             assert not stage.proposed
             await pass_time(3.0)
-            assert isinstance(stage.proposed[0], EndIntents)
+            assert isinstance(stage.proposed[0], EndOverrides)
 
     run_virtually(work())
 
@@ -187,29 +187,29 @@ def test_drain_started_during_an_absence_does_not_restart() -> None:
             stage.decides = True
             stage.say(made, drain(at=-9.0))  # This drain has already expired.
             await pass_time(3.0)
-            assert isinstance(stage.proposed[0], EndIntents)
+            assert isinstance(stage.proposed[0], EndOverrides)
 
     run_virtually(work())
 
 
 def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
     async def work() -> None:
-        stage = Stage(replace(leased(), level=LEVEL))
+        stage = Stage(replace(leased(), level=FEATURE_LEVEL))
         learner(stage)
-        other = Wish(False, LEVEL, up_s=1e6)  # On the previous version.
+        other = MemberReport(False, FEATURE_LEVEL, up_s=1e6)  # On the previous version.
         async with leader_tasks(stage, lambda: {"b": other}) as (made, clock):
             clock.ahead = 4_000.0
             known, stage.registry = stage.registry, replace(stage.registry, members={})
-            assert made.step_back_left() == 3_600.0, "a new member knows no peers"
+            assert made.rollback_window_left_s() == 3_600.0, "a new member knows no peers"
             stage.registry = known
-            assert made.step_back_left() == 3_600.0
-            other = Wish(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
-            assert made.step_back_left() == 3_000.0
+            assert made.rollback_window_left_s() == 3_600.0
+            other = MemberReport(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
+            assert made.rollback_window_left_s() == 3_000.0
             await pass_time(10.0)
-            assert not [each for each in stage.proposed if isinstance(each, RaiseLevel)]
-            other = Wish(False, NEXT, up_s=3_601.0)
+            assert not [each for each in stage.proposed if isinstance(each, RaiseFeatureLevel)]
+            other = MemberReport(False, NEXT, up_s=3_601.0)
             await pass_time(10.0)
-            raised = [each.level for each in stage.proposed if isinstance(each, RaiseLevel)]
+            raised = [each.level for each in stage.proposed if isinstance(each, RaiseFeatureLevel)]
             assert set(raised) == {NEXT}
 
     with next_version():
@@ -220,11 +220,11 @@ def test_last_moment_downgrade_is_noticed() -> None:
     async def work() -> None:
         stage = Stage(leased(ttl=1e6))
         learner(stage)
-        other, asked = Wish(False, NEXT, up_s=4_000.0), asyncio.Event()
+        other, asked = MemberReport(False, NEXT, up_s=4_000.0), asyncio.Event()
 
         def put_back() -> None:
             nonlocal other
-            other = Wish(False, LEVEL)
+            other = MemberReport(False, FEATURE_LEVEL)
             asked.set()
 
         stage.on_ask = put_back
@@ -243,8 +243,8 @@ async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bo
     """This holds even if this member leads again: the leader in between never saw the renewal."""
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, _):
-        await until(lambda: bool(made._clocks.term))
-        assert await made.renew("app", "10.0.0.1:80")
+        await until(lambda: bool(made._timers.term))
+        assert await made.renew_lease("app", "10.0.0.1:80")
 
         def depose() -> None:
             stage.term += 2
@@ -252,7 +252,7 @@ async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bo
 
         stage.on_confirm = depose
         with pytest.raises(NoQuorum, match="leader has changed"):
-            await made.renew("app", "10.0.0.1:80")
+            await made.renew_lease("app", "10.0.0.1:80")
         stage.leads = stage.up_to_date = True
         with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lock("nightly", 7)
@@ -261,7 +261,7 @@ async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bo
 async def test_pending_membership_change_does_not_delay_leases() -> None:
     stage = Stage(leased(ttl=0.3))
     learner(stage)
-    async with leader_tasks(stage, lambda: {"b": Wish(True, 1)}):
+    async with leader_tasks(stage, lambda: {"b": MemberReport(True, 1)}):
         await stage.changing.wait()  # The change never commits.
         await until(lambda: bool(stage.proposed))
         assert isinstance(stage.proposed[0], ExpireLeases)
@@ -270,12 +270,14 @@ async def test_pending_membership_change_does_not_delay_leases() -> None:
 async def test_leader_pause_does_not_expire_leases() -> None:
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, clock):
-        await until(lambda: bool(made._clocks.term))
-        [due] = made._clocks._leases.ends.values()
+        await until(lambda: bool(made._timers.term))
+        [due] = made._timers._leases.deadlines.values()
 
         clock.ahead += due + 2.0 - clock.time()
 
-        await until(lambda: min(made._clocks._leases.ends.values()) > due or bool(stage.proposed))
+        await until(
+            lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed)
+        )
         assert not stage.proposed
 
 
@@ -286,12 +288,12 @@ async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     asked = 0
 
-    def wishes() -> Mapping[str, Wish]:
+    def wishes() -> Mapping[str, MemberReport]:
         nonlocal asked
         asked += 1
         if asked == 1:
             raise ZeroDivisionError("a bug")
-        return {"b": Wish(True, 1)}
+        return {"b": MemberReport(True, 1)}
 
     async with leader_tasks(stage, wishes):
         await stage.changing.wait()
@@ -309,9 +311,9 @@ async def test_replacement_is_promoted_before_the_old_voter_is_removed(
     others = {n: Member(n, name, "", n < 4, STAMP) for n, name in ((2, "b"), (3, "c"), (4, "d"))}
     stage.registry = Registry("g", 1, members={1: OWN, **others})
     stage.peers = {n: SimpleNamespace(match=9, caught_up=True) for n in others}
-    async with leader_tasks(stage, lambda: {"d": Wish(voter, 1)}) as (made, clock):
+    async with leader_tasks(stage, lambda: {"d": MemberReport(voter, 1)}) as (made, clock):
         stage.heard_at = {n: clock.time() for n in others}
-        await made.remove("c", By(), force=False)
+        await made.remove_member("c", Actor(), force=False)
     assert stage.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
 
 
@@ -323,20 +325,20 @@ async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> N
     others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
     stage.registry = Registry("g", 1, members={1: OWN, **others})
     stage.peers = {2: SimpleNamespace(match=9), 3: SimpleNamespace(match=5)}
-    full = {"b": Wish(True, 1, full=True), "c": Wish(True, 1)}
+    full = {"b": MemberReport(True, 1, disk_full=True), "c": MemberReport(True, 1)}
     async with leader_tasks(stage, lambda: full) as (made, clock):
         stage.heard_at = {2: clock.time(), 3: clock.time()}
         await until(lambda: bool(stage.transferred))
         assert stage.transferred[0] == 3
-        full["c"] = Wish(True, 1, full=True)
-        assert made.successor(with_room=True) is None
-        assert made.successor() is not None
+        full["c"] = MemberReport(True, 1, disk_full=True)
+        assert made.pick_successor(healthy_disk=True) is None
+        assert made.pick_successor() is not None
 
 
 async def test_lock_released_on_another_member_is_not_renewed() -> None:
     """Another member applied and acknowledged the release before this one."""
     stage = Stage(leased())
-    held = Lock(Asker("backup", 30.0, "request", BY), 7, 1.0)
+    held = Lock(LockRequest("backup", 30.0, "request", BY), 7, 1.0)
     stage.registry = replace(stage.registry, locks={"nightly": held})
     async with leader_tasks(stage) as (made, _):
         assert await made.renew_lock("nightly", 7)
@@ -352,7 +354,9 @@ async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None
     stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
     async with leader_tasks(stage) as (made, clock):
         await until(
-            lambda: min(made._clocks._leases.ends.values(), default=math.inf) + 1.3 < clock.time()
+            lambda: (
+                min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
+            )
         )
         assert not stage.proposed
         stage.registry = replace(stage.registry, moved="")

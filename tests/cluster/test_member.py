@@ -21,37 +21,36 @@ from next_version import NEXT, next_version
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
 from lb.admin.middleware import as_problem
-from lb.cluster import leader_logging as leader_log
-from lb.cluster import store_bootstrap as attachment
+from lb.cluster import leader_logging, store_bootstrap
 from lb.cluster.bootstrap import WhoReply
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.journal_replica import AnyReplica
-from lb.cluster.member import LEAD_SECONDS_MAX, Group
+from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
-from lb.cluster.migration import move_to
-from lb.cluster.operations import GroupOperations
+from lb.cluster.migration import migrate_registry
+from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError
-from lb.cluster.raft_replica import Replica
-from lb.cluster.store_bootstrap import Attachment
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
 from lb.registry import (
-    LEVEL,
+    FEATURE_LEVEL,
+    AcquireLock,
+    Actor,
     ApplyFile,
-    By,
-    Changed,
-    Fields,
+    BackendFields,
+    ChangeStamp,
+    FileBackend,
     Member,
-    MoveRegistry,
+    MigrateRegistry,
     PutBackend,
     Registry,
     Restore,
-    Said,
-    TakeLock,
 )
 from lb.support.tasks import RestartingTasks
 
-BY = By(member="a", source="api")
+BY = Actor(member="a", source="api")
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -62,10 +61,10 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def alone(
-    folder: Path, failed_disk: str = "", *, serving: bool = False
-) -> AsyncIterator[Group]:
-    folder.mkdir(exist_ok=True)  # noqa: ASYNC240  # Blocking is harmless in a test.
-    group = Group(folder, "a", lambda: None, lambda: 1_000.0)
+    directory: Path, failed_disk: str = "", *, serving: bool = False
+) -> AsyncIterator[ClusterMember]:
+    directory.mkdir(exist_ok=True)  # noqa: ASYNC240  # Blocking is harmless in a test.
+    group = ClusterMember(directory, "a", lambda: None, lambda: 1_000.0)
     try:
         await group.open(failed_disk, serving=serving)
         yield group
@@ -93,21 +92,23 @@ async def test_failing_subscriber_does_not_block_registry_updates(
 
 
 def file(*addresses: str) -> ApplyFile:
-    said = tuple(Said(address) for address in addresses)
+    said = tuple(FileBackend(address) for address in addresses)
     return ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=said)
 
 
 def put(address: str, weight: int = 2) -> PutBackend:
-    return PutBackend(upstream="app", by=BY, at=1.0, key=address, fields=Fields(weight=weight))
+    return PutBackend(
+        upstream="app", by=BY, at=1.0, key=address, fields=BackendFields(weight=weight)
+    )
 
 
-def backends(group: Group) -> set[str]:
+def backends(group: ClusterMember) -> set[str]:
     return set(group.registry.upstreams["app"].backends)
 
 
 async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        standing = GroupOperations(group).standing()
+        standing = ClusterOperations(group).status()
         assert (standing.role, standing.leader, standing.state) == ("leader", "a", "ok")
         assert standing.quorum
         assert [each.name for each in standing.members] == ["a"]
@@ -118,15 +119,17 @@ async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: P
         assert backends(group) == {"10.0.0.1:80"}
 
 
-def lock(name: str) -> TakeLock:
-    return TakeLock(lock=name, owner="a", ttl=30.0, idempotency_key=name, by=BY, at=1.0)
+def lock(name: str) -> AcquireLock:
+    return AcquireLock(lock=name, owner="a", ttl=30.0, idempotency_key=name, by=BY, at=1.0)
 
 
 async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         with next_version():
             await group.propose(file("10.0.0.1:80"))
-            assert group.registry.level == LEVEL, "the previous version could still take over"
+            assert group.registry.level == FEATURE_LEVEL, (
+                "the previous version could still take over"
+            )
             assert (await group.propose(lock("x"))).refusal is None
             assert group.registry.level == NEXT
 
@@ -136,17 +139,17 @@ async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
 ) -> None:
     """Otherwise the first use of a new feature right after an upgrade would be rejected."""
     async with alone(tmp_path / "d") as group:
-        assert isinstance(group.replica, Replica)
+        assert isinstance(group.replica, RaftReplica)
         before = group.replica.machine.registry
-        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
         group.replica.machine.registry = replace(before, members={**before.members, 2: other})
         said: dict[str, dict[str, Any]] = {"b": {"voter": "auto", "level": NEXT}}
 
         async def ask_all(*_: object) -> dict[str, dict[str, Any]]:
             return said
 
-        monkeypatch.setattr(group, "ask_all", ask_all)
-        asyncio.get_running_loop().call_later(0.2, group.others.news.update, said)
+        monkeypatch.setattr(group, "call_all_members", ask_all)
+        asyncio.get_running_loop().call_later(0.2, group.monitor.reports.update, said)
         with next_version():
             assert (await group.propose(lock("x"))).refusal is None
             assert group.registry.level == NEXT
@@ -156,8 +159,8 @@ async def test_restart_without_a_quorum_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As after a power cut with most voters still down, when no leader is ever seen."""
-    monkeypatch.setattr(leader_log, "LEADERLESS_S", 0.05)
-    IdentityFiles(tmp_path).join(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
+    monkeypatch.setattr(leader_logging, "LEADERLESS_S", 0.05)
+    IdentityFiles(tmp_path).create_empty_log(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
     async with alone(tmp_path):
         await until(lambda: "has had no leader" in caplog.text)
 
@@ -165,13 +168,13 @@ async def test_restart_without_a_quorum_is_logged(
 async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
     members = {"a": "127.0.0.1:9", "b": "127.0.0.2:9"}
     config = GroupConfig(listen="127.0.0.1:9", members=members)
-    folder = tmp_path / "d"
-    folder.mkdir()
-    group = Group(folder, "a", lambda: config, lambda: 1_000.0)
+    directory = tmp_path / "d"
+    directory.mkdir()
+    group = ClusterMember(directory, "a", lambda: config, lambda: 1_000.0)
     began = asyncio.get_running_loop().time()
     await group.open()
-    assert asyncio.get_running_loop().time() - began < LEAD_SECONDS_MAX / 2
-    assert GroupOperations(group).standing().state == "forming"
+    assert asyncio.get_running_loop().time() - began < SELF_ELECTION_TIMEOUT_S / 2
+    assert ClusterOperations(group).status().state == "forming"
     await group.close()
 
 
@@ -181,14 +184,14 @@ async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
 ) -> None:
     """A full leader drops the write, and this member would never learn the outcome."""
     async with alone(tmp_path) as group:
-        assert isinstance(group.replica, Replica)
-        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        assert isinstance(group.replica, RaftReplica)
+        other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
         machine = group.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        group.routed.follow(machine.registry)
-        group.others.news = {"b": {"full": others}}
-        monkeypatch.setattr(Replica, "leads", False)
-        monkeypatch.setattr(Replica, "disk_trouble", "is nearly full")
+        group.active.update(machine.registry)
+        group.monitor.reports = {"b": {"full": others}}
+        monkeypatch.setattr(RaftReplica, "is_leader", False)
+        monkeypatch.setattr(RaftReplica, "disk_problem", "is nearly full")
         if others:
             with pytest.raises(NotStored, match="nearly full"):
                 await group.propose(file("10.0.0.1:80"))
@@ -203,15 +206,15 @@ async def test_leader_continues_above_the_revisions_of_all_members(
 ) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
-        group.others.news = {
+        group.monitor.reports = {
             "b": {"knows": [group.registry.id, known]},
             "c": {"knows": ["another group", 5_000]},
             "old": {},
         }
-        await group.others.heed_memories()
+        await group.monitor.bump_revision_if_behind()
         assert (group.registry.revision >= known + 1_000_000) is raised
         once = group.registry.revision
-        await group.others.heed_memories()
+        await group.monitor.bump_revision_if_behind()
         assert group.registry.revision == once
 
 
@@ -224,17 +227,17 @@ async def test_election_algorithm_changes_once_all_members_configure_it(
     )
     async with alone(tmp_path) as group:
         group.config = lambda: config
-        assert isinstance(group.replica, Replica)
-        other = Member(2, "b", "", voter=False, changed=Changed(BY, 0, 0.0))
+        assert isinstance(group.replica, RaftReplica)
+        other = Member(2, "b", "", voter=False, changed=ChangeStamp(BY, 0, 0.0))
         machine = group.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
         news: list[dict[str, Any]] = [{}, {"election": None}, {"election": "paxos"}]
         for said in news:
-            group.others.news = {"b": said}
-            await group.others.settle_election()
+            group.monitor.reports = {"b": said}
+            await group.monitor.update_election_algorithm()
             assert group.replica.node.config.election == "paxos"
-        group.others.news = {"b": {"election": "raft"}}
-        await group.others.settle_election()
+        group.monitor.reports = {"b": {"election": "raft"}}
+        await group.monitor.update_election_algorithm()
         assert group.registry.election == "raft"
         assert group.replica.node.config.election == "raft"
 
@@ -242,7 +245,7 @@ async def test_election_algorithm_changes_once_all_members_configure_it(
 async def test_recovery_rejects_a_wrong_list_of_lost_members(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         with pytest.raises(RefusedError, match="--lost must list all other voting members"):
-            await GroupOperations(group).recover(("b",), BY)
+            await ClusterOperations(group).recover(("b",), BY)
         await group.propose(file("10.0.0.1:80"))
 
 
@@ -250,14 +253,14 @@ async def test_interrupted_bootstrap_is_restarted(tmp_path: Path) -> None:
     async with alone(tmp_path / "d"):
         pass
     identity = tmp_path / "d" / "member.json"
-    group = Group(tmp_path / "d", "a", lambda: None, lambda: 1.0)
+    group = ClusterMember(tmp_path / "d", "a", lambda: None, lambda: 1.0)
     kept = group.files.read()
     assert kept is not None
     assert identity.exists()
-    group.files.write(replace(kept, standing=MemberStage.FOUNDING))
+    group.files.write(replace(kept, stage=MemberStage.BOOTSTRAPPING))
     async with alone(tmp_path / "d") as again:
         assert again.has_leader
-        assert again.registry.id != kept.group
+        assert again.registry.id != kept.cluster
 
 
 async def test_unreadable_member_file_gives_a_hint(tmp_path: Path) -> None:
@@ -285,15 +288,15 @@ asyncio.run(main())
 
 
 async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) -> None:
-    folder = tmp_path / "d"
+    directory = tmp_path / "d"
     tests = Path(__file__).parents[1]
-    command = [sys.executable, "-c", CHILD, str(folder), str(tests), str(tests.parent)]
+    command = [sys.executable, "-c", CHILD, str(directory), str(tests), str(tests.parent)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: ASYNC220
         assert process.stdout
         answered = [int(process.stdout.readline()) for _ in range(20)]
         process.send_signal(signal.SIGKILL)
         answered += [int(line) for line in process.stdout.read().split("\n")[:-1]]
-    async with alone(folder) as group:
+    async with alone(directory) as group:
         assert answered[-1] <= group.registry.revision <= answered[-1] + 1
 
 
@@ -304,27 +307,27 @@ async def test_member_halted_for_divergence_stays_halted_after_restart(
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         assert group.identity is not None
-        group.identity = group.files.stop(group.identity, why)
+        group.identity = group.files.record_halt(group.identity, why)
     async with alone(tmp_path / "d") as group:
-        standing = GroupOperations(group).standing()
+        standing = ClusterOperations(group).status()
         assert (standing.state, standing.detail) == ("stopped-apply", why)
         assert backends(group) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
         with pytest.raises(NoQuorum, match="not participating"):
             await group.propose(put("10.0.0.3:80"))
     shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
     async with alone(tmp_path / "d") as group:
-        assert GroupOperations(group).standing().state == "ok"
+        assert ClusterOperations(group).status().state == "ok"
         await group.propose(put("10.0.0.3:80"))
 
 
-async def _hashed(group: Group) -> DivergenceCheck:
+async def _hashed(group: ClusterMember) -> DivergenceCheck:
     """Trigger the registry hash, which needs two checks without a write between them."""
     await group.propose(file("10.0.0.1:80"))
     for _ in range(2):
-        assert not group.others.divergence.to_plain()
-        await group.others.compare_states()
-    assert len(group.others.divergence.to_plain()) == 1
-    return group.others.divergence
+        assert not group.monitor.divergence.export_hashes()
+        await group.monitor.halt_if_diverged()
+    assert len(group.monitor.divergence.export_hashes()) == 1
+    return group.monitor.divergence
 
 
 @pytest.mark.parametrize(
@@ -347,62 +350,62 @@ async def test_only_a_member_that_differs_from_the_majority_is_diverged(
     undecided: int,
 ) -> None:
     async with alone(tmp_path / "d") as group:
-        ours = (await _hashed(group)).to_plain()
+        ours = (await _hashed(group)).export_hashes()
         said = {
             name: ours if said == "ours" else [[at, said] for at, _ in ours]
             for name, said in others.items()
         }
-        found = group.others.divergence.compare("a", said, {"a", "b", "c"})
-        assert (found.outvoted, found.open) == (outvoted, undecided)
+        found = group.monitor.divergence.compare_hashes("a", said, {"a", "b", "c"})
+        assert (found.outvoted, found.undecided) == (outvoted, undecided)
         differ = {name for name, said in others.items() if said != "ours"}
         assert set(found.others) == (differ if outvoted or undecided else set())
 
 
 async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        [[index, _]] = (await _hashed(group)).to_plain()
+        [[index, _]] = (await _hashed(group)).export_hashes()
         voters = {
-            id_: Member(id_, name, "", voter=True, changed=Changed(BY, 0, 0.0))
+            id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
-        group.routed.registry = replace(group.registry, members=voters)
-        group.others.news = {"b": {"hashes": [[index, "another"]]}}
-        await group.others.compare_states()
+        group.active.registry = replace(group.registry, members=voters)
+        group.monitor.reports = {"b": {"hashes": [[index, "another"]]}}
+        await group.monitor.halt_if_diverged()
         assert group.replica is not None
         assert group.replica.running  # Perhaps b is wrong.
-        said = GroupOperations(group).standing().detail
+        said = ClusterOperations(group).status().detail
         assert "registries of a and b differ" in said
         assert "neither version has a majority of voters" in said
 
-        group.others.news["c"] = {"hashes": [[index, "another"]]}
-        await group.others.compare_states()
-        assert not group.replica.leads
+        group.monitor.reports["c"] = {"hashes": [[index, "another"]]}
+        await group.monitor.halt_if_diverged()
+        assert not group.replica.is_leader
         assert group.identity is not None
-        assert "differs from that of most voters (b, c) at rev" in group.identity.stopped
+        assert "differs from that of most voters (b, c) at rev" in group.identity.halt_reason
         again = group.files.read()
         assert again is not None
-        assert again.stopped == group.identity.stopped
+        assert again.halt_reason == group.identity.halt_reason
 
 
 async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path) -> None:
     """During a move to a store, some members still use the old log: its indexes are unrelated."""
     async with alone(tmp_path / "d") as group:
-        [[index, _]] = (await _hashed(group)).to_plain()
+        [[index, _]] = (await _hashed(group)).export_hashes()
         voters = {
-            id_: Member(id_, name, "", voter=True, changed=Changed(BY, 0, 0.0))
+            id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
-        group.routed.registry = replace(group.registry, members=voters)
-        said = GroupOperations(group).news() | {"hashes": [[index, "another"]]}
+        group.active.registry = replace(group.registry, members=voters)
+        said = ClusterOperations(group).status_report() | {"hashes": [[index, "another"]]}
         moved = said | {"log": f"{group.registry.id} etcd://10.0.0.9"}
-        group.others.news = {"b": moved, "c": moved}
-        await group.others.compare_states()
-        assert group.trouble is None
-        assert not group.others.dispute
+        group.monitor.reports = {"b": moved, "c": moved}
+        await group.monitor.halt_if_diverged()
+        assert group.halted is None
+        assert not group.monitor.mismatch
 
-        group.others.news = {"b": said, "c": said}
-        await group.others.compare_states()
-        assert "differs from that of most voters" in GroupOperations(group).standing().detail
+        group.monitor.reports = {"b": said, "c": said}
+        await group.monitor.halt_if_diverged()
+        assert "differs from that of most voters" in ClusterOperations(group).status().detail
 
 
 async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
@@ -412,20 +415,20 @@ async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry
-        leased = replace(put("10.0.0.2:80"), fields=Fields(ttl=15.0))
+        leased = replace(put("10.0.0.2:80"), fields=BackendFields(ttl=15.0))
         await group.propose(leased)
-        assert isinstance(group.replica, Replica)
+        assert isinstance(group.replica, RaftReplica)
         machine, after = group.replica.machine, group.registry
         machine.registry = before
 
         async def confirm() -> None:
             machine.registry = after
 
-        monkeypatch.setattr(group.replica, "confirm", confirm)
-        told = await GroupOperations(group).renew("app", "10.0.0.2:80", BY)
+        monkeypatch.setattr(group.replica, "read_barrier", confirm)
+        told = await ClusterOperations(group).renew("app", "10.0.0.2:80", BY)
         assert told["ttl"] == 15.0
         with pytest.raises(RefusedError, match="no leased backend"):
-            await GroupOperations(group).renew("app", "10.0.0.1:80", BY)
+            await ClusterOperations(group).renew("app", "10.0.0.1:80", BY)
 
 
 async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Path) -> None:
@@ -442,12 +445,12 @@ async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Pa
 async def test_consecutive_reloads_connect_to_a_new_store_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked: list[Attachment] = []
+    looked: list[StoreBootstrap] = []
 
-    async def look(self: Attachment) -> None:
+    async def look(self: StoreBootstrap) -> None:
         looked.append(self)
 
-    monkeypatch.setattr(Attachment, "run", look)
+    monkeypatch.setattr(StoreBootstrap, "run", look)
 
     async def turns() -> None:
         for _ in range(10):
@@ -461,42 +464,42 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
             await self.closed.wait()
 
     config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
-    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
     await group.serve(socket.create_server(("127.0.0.1", 0)), {})
     group.replica = cast("AnyReplica", Leaving())
     for path in "bc":
         config = config.model_copy(update={"store": f"etcd://127.0.0.1:1/{path}"})
-        group.adopt()
+        group.apply_config()
         await turns()
     Leaving.closed.set()
-    await until(lambda: group.formation in looked)
+    await until(lambda: group.bootstrap in looked)
     await turns()
     await group.close()
-    assert looked.count(cast("Attachment", group.formation)) == 1
+    assert looked.count(cast("StoreBootstrap", group.bootstrap)) == 1
 
 
 async def test_serving_instance_waits_for_unreadable_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a renewal with a root-only key. Exiting would stop the health checks."""
-    monkeypatch.setattr("lb.cluster.member.FILES_EVERY", 0.01)
+    monkeypatch.setattr("lb.cluster.member.CERT_CHECK_INTERVAL_S", 0.01)
     files = Files(tmp_path, "a")
     files.key.rename(tmp_path / "away")
     tls = {"cert": str(files.cert), "key": str(files.key), "ca": str(files.ca)}
     own = {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
     config = GroupConfig.model_validate({**own, "tls": tls})
-    group = Group(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
+    group = ClusterMember(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
     (tmp_path / "d").mkdir()
     await group.open()
     sock = socket.create_server(("127.0.0.1", 0))
     with pytest.raises(OperatorError, match=r"a\.key"):
         await group.serve(sock, {})
     await group.serve(sock, {}, serving=True)
-    assert "a.key" in group.unmet
+    assert "a.key" in group.transport_error
     assert group.peers is None
     (tmp_path / "away").rename(files.key)
-    await until(lambda: group.peers is not None and not group.unmet)
+    await until(lambda: group.peers is not None and not group.transport_error)
     await group.close()
 
 
@@ -508,7 +511,7 @@ async def test_no_task_starts_after_close(tmp_path: Path) -> None:
     async def chore() -> None:
         begun.append(1)
 
-    tasks.begin(chore)
+    tasks.start(chore)
     await asyncio.sleep(0)
     assert not begun
 
@@ -517,18 +520,18 @@ async def test_store_removed_by_a_reload_is_not_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store()
-    monkeypatch.setattr(attachment, "journal_of", lambda _: MemoryJournal(store))
+    monkeypatch.setattr(store_bootstrap, "create_journal", lambda _: MemoryJournal(store))
     config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
-    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
-    settle = group.files.settle
+    settle = group.files.switch_to_store
 
     def reloaded_meanwhile(identity: MemberIdentity) -> None:
         settle(identity)
-        group.formation = Attachment(group)
+        group.bootstrap = StoreBootstrap(group)
 
-    monkeypatch.setattr(group.files, "settle", reloaded_meanwhile)
-    await group.formation.run()
+    monkeypatch.setattr(group.files, "switch_to_store", reloaded_meanwhile)
+    await group.bootstrap.run()
     assert group.replica is None
     await group.close()
 
@@ -537,21 +540,21 @@ async def test_no_bootstrap_after_a_reload_configures_a_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = GroupConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
-    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
 
     async def ask(address: str) -> WhoReply:
-        group.formation = Attachment(group)
+        group.bootstrap = StoreBootstrap(group)
         return WhoReply("b")
 
-    monkeypatch.setattr(group.formation, "ask", ask)
-    await group.formation.run()
+    monkeypatch.setattr(group.bootstrap, "query_instance", ask)
+    await group.bootstrap.run()
     assert group.replica is None
     await group.close()
 
 
 async def test_registry_migrates_to_one_store_at_a_time(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        await group.propose(MoveRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
+        await group.propose(MigrateRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
         with pytest.raises(RefusedError, match="was migrated to etcd"):
-            await move_to(group, "etcd://127.0.0.1:1/b", BY)
+            await migrate_registry(group, "etcd://127.0.0.1:1/b", BY)

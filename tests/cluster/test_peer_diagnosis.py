@@ -8,13 +8,19 @@ from typing import Any, cast
 
 import pytest
 
-from lb.cluster.driver import dispute, went_back
-from lb.cluster.peer_diagnosis import OwnPlace, Sign, in_words, look_for, without_quorum
-from lb.cluster.transport.peers import PeerRefused, Peers, PeerTimeout, PeerUnreachable
+from lb.cluster.driver import describe_log_conflict, describe_log_rollback
+from lb.cluster.peer_diagnosis import (
+    ClusterLocation,
+    MemberDiagnosis,
+    explain_no_quorum,
+    format_diagnoses,
+    probe_member,
+)
+from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType
 from lb.raft.node import Config, Node
-from lb.registry import By, Changed, Member
+from lb.registry import Actor, ChangeStamp, Member
 
 
 def test_conflicting_commit_is_reported_and_halts_if_a_majority_differs() -> None:
@@ -25,25 +31,25 @@ def test_conflicting_commit_is_reported_and_halts_if_a_majority_differs() -> Non
     log = MemoryLog(Entry(index, 1, EntryKind.NORMAL) for index in range(1, 4))
     voters = ConfState(frozenset({1, 2, 3}))
     node = Node(Config(2), log, HardState(1, 0, 3), voters, 0, random.Random(1))
-    assert (dispute(node), went_back(node)) == ("", "")
+    assert (describe_log_conflict(node), describe_log_rollback(node)) == ("", "")
 
     node.step(message(MessageType.APPEND, 1, 2, Entry(2, 2, EntryKind.NORMAL)))
-    assert "committed conflicting entries" in dispute(node)
-    assert not went_back(node), "the other may be the one who is wrong"
+    assert "committed conflicting entries" in describe_log_conflict(node)
+    assert not describe_log_rollback(node), "the other may be the one who is wrong"
 
     for _ in range(4 * node.config.election_ticks):
         node.tick()
         node.step(message(MessageType.HEARTBEAT, 1, 2))
-    assert "conflict with those of most voters" in went_back(node)
+    assert "conflict with those of most voters" in describe_log_rollback(node)
 
 
-B = Member(2, "b", "10.0.0.2:9901", voter=True, changed=Changed(By(), 1, 1.0))
+B = Member(2, "b", "10.0.0.2:9901", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))
 
 
-OURS = OwnPlace("g", None)
+OURS = ClusterLocation("g", None)
 
 
-def asking(answer: Any) -> Peers:
+def asking(answer: Any) -> PeerTransport:
     """Return this response to every call."""
 
     async def call(address: str, method: str, *_: object) -> Any:
@@ -52,7 +58,7 @@ def asking(answer: Any) -> Peers:
             raise answer
         return {"name": "b", "group": "g", "leader": "", **answer}
 
-    return cast(Peers, SimpleNamespace(call=call))
+    return cast(PeerTransport, SimpleNamespace(call=call))
 
 
 @pytest.mark.parametrize(
@@ -65,40 +71,51 @@ def asking(answer: Any) -> Peers:
         (PeerRefused("not-admitted", "b belongs to group k"), "b belongs to group k", False),
         (PeerRefused("secret", "the secret is another"), "the secret is another", True),
         (
-            PeerUnreachable("certificate has expired", there=True),
+            PeerUnreachable("certificate has expired", tls_untrusted=True),
             "is running, but certificate",
             True,
         ),
-        (PeerUnreachable("no name server answers", nameless=True), "may be running, but no", True),
+        (
+            PeerUnreachable("no name server answers", dns_failed=True),
+            "may be running, but no",
+            True,
+        ),
     ],
 )
 async def test_running_member_reports_why_it_does_not_participate(
     answer: Any, why: str, votes: bool
 ) -> None:
-    sign = await look_for(asking(answer), B, OURS)
+    sign = await probe_member(asking(answer), B, OURS)
 
     assert sign is not None
-    assert why in sign.why
-    assert bool(sign.why) is bool(why)
-    assert sign.votes is votes
+    assert why in sign.reason
+    assert bool(sign.reason) is bool(why)
+    assert sign.can_vote is votes
 
 
 @pytest.mark.parametrize(
     "answer", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}]
 )
 async def test_member_is_not_found_without_a_matching_response(answer: Any) -> None:
-    assert await look_for(asking(answer), B, OURS) is None
+    assert await probe_member(asking(answer), B, OURS) is None
 
 
 def test_members_with_the_same_reason_are_listed_together() -> None:
-    signs = {"c": Sign("its clock is wrong"), "b": Sign("its clock is wrong"), "d": Sign("")}
+    signs = {
+        "c": MemberDiagnosis("its clock is wrong"),
+        "b": MemberDiagnosis("its clock is wrong"),
+        "d": MemberDiagnosis(""),
+    }
 
-    assert in_words(signs) == "b, c: its clock is wrong"
+    assert format_diagnoses(signs) == "b, c: its clock is wrong"
 
 
 def test_recovery_is_suggested_only_if_no_running_member_can_vote() -> None:
-    stuck, votes = Sign("damaged", votes=False, stuck=True), Sign("its clock is wrong")
+    stuck, votes = (
+        MemberDiagnosis("damaged", can_vote=False, stuck=True),
+        MemberDiagnosis("its clock is wrong"),
+    )
 
-    assert "recover --lost b,c" in without_quorum({"b": stuck}, ["c", "b"])
-    assert "recover" not in without_quorum({"b": stuck, "c": votes}, ["b", "c"])
-    assert "recover" not in without_quorum({}, ["b", "c"])
+    assert "recover --lost b,c" in explain_no_quorum({"b": stuck}, ["c", "b"])
+    assert "recover" not in explain_no_quorum({"b": stuck, "c": votes}, ["b", "c"])
+    assert "recover" not in explain_no_quorum({}, ["b", "c"])

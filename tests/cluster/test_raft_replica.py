@@ -11,20 +11,20 @@ from pathlib import Path
 
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.proposals import NoQuorum
-from lb.cluster.raft_replica import Outside, Replica
-from lb.cluster.state_machine import Applied
+from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.state_machine import AppliedEntry
 from lb.raft.membership import MemberChange
-from lb.raft.messages import NOBODY, SoftState
+from lb.raft.messages import NO_MEMBER, SoftState
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Changed,
+    BackendFields,
+    ChangeStamp,
     Command,
-    Fields,
+    FileBackend,
     Member,
     PutBackend,
     Registry,
-    Said,
     encode_member,
     state_hash,
 )
@@ -43,7 +43,7 @@ class Wires:
     """Delivers messages between replicas on one loop. A partitioned member receives nothing."""
 
     def __init__(self) -> None:
-        self.replicas: dict[int, Replica] = {}
+        self.replicas: dict[int, RaftReplica] = {}
         self.cut: set[int] = set()
         self.halted: list[str] = []
 
@@ -53,7 +53,7 @@ class Wires:
     def send(self, frm: int, to: int, data: bytes) -> bool:
         if not self.reaches(frm, to):
             return False
-        asyncio.get_running_loop().call_soon(self.replicas[to].hear, frm, data)
+        asyncio.get_running_loop().call_soon(self.replicas[to].on_message, frm, data)
         return True
 
 
@@ -64,44 +64,44 @@ class Box:
         folder.mkdir(parents=True, exist_ok=True)
         self.files = IdentityFiles(folder)
         self.member = member
-        self.applied: list[Applied] = []
+        self.applied: list[AppliedEntry] = []
         self.restored: list[Registry] = []
         self.leaders: list[SoftState] = []
         self._wires = wires
-        self.replica: Replica
+        self.replica: RaftReplica
 
     def found(self) -> None:
-        changed = Changed(By(), 0, 0.0)
+        changed = ChangeStamp(Actor(), 0, 0.0)
         own = Member(self.member, str(self.member), "", voter=True, changed=changed)
         registry = Registry(id=GROUP, members={self.member: own}, election="paxos")
-        self.files.found(GROUP, registry, self.member)
+        self.files.create_bootstrap_log(GROUP, registry, self.member)
 
     def join(self) -> None:
-        self.files.join(MemberIdentity(GROUP, self.member, MemberStage.JOINING))
+        self.files.create_empty_log(MemberIdentity(GROUP, self.member, MemberStage.JOINING))
 
-    def start(self) -> Replica:
-        def take(news: Sequence[Applied]) -> None:
+    def start(self) -> RaftReplica:
+        def take(news: Sequence[AppliedEntry]) -> None:
             self.applied += news
 
-        outside = Outside(
+        outside = ReplicaCallbacks(
             send=lambda to, data: self._wires.send(self.member, to, data),
-            reaches=lambda to: self._wires.reaches(self.member, to),
-            applied=take,
-            restored=self.restored.append,
-            looked=self.leaders.append,
-            halted=lambda why, hint: self._wires.halted.append(why),
+            is_connected=lambda to: self._wires.reaches(self.member, to),
+            on_applied=take,
+            on_restored=self.restored.append,
+            on_role_change=self.leaders.append,
+            on_halted=lambda why, hint: self._wires.halted.append(why),
         )
         identity = MemberIdentity(GROUP, self.member, MemberStage.MEMBER)
-        self.replica = Replica(*self.files.open(identity), outside)
+        self.replica = RaftReplica(*self.files.open_log(identity), outside)
         self._wires.replicas[self.member] = self.replica
         self.replica.start()
         return self.replica
 
-    async def lead_alone(self) -> Replica:
+    async def lead_alone(self) -> RaftReplica:
         """Bootstrap a single-member cluster, and wait until it has a leader."""
         self.found()
         replica = self.start()
-        await until(lambda: replica.up_to_date)
+        await until(lambda: replica.is_ready_leader)
         return replica
 
     async def stop(self) -> None:
@@ -109,23 +109,23 @@ class Box:
         await self.replica.close()
 
 
-def caught_up(leader: Replica, member: int) -> bool:
+def caught_up(leader: RaftReplica, member: int) -> bool:
     return leader.status().peers[member].caught_up
 
 
 def put(key: str, weight: int = 1) -> Command:
     return PutBackend(
-        upstream="app", by=By(), at=1.0, key=key, fields=Fields(weight=weight),
+        upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(weight=weight),
         idempotency_key=f"{key} {weight}",
     )  # fmt: skip
 
 
 def file(*addresses: str) -> Command:
-    said = tuple(Said(address) for address in addresses)
-    return ApplyFile(upstream="app", by=By(), at=1.0, remembered=None, said=said)
+    said = tuple(FileBackend(address) for address in addresses)
+    return ApplyFile(upstream="app", by=Actor(), at=1.0, remembered=None, said=said)
 
 
-def backends(replica: Replica) -> set[str]:
+def backends(replica: RaftReplica) -> set[str]:
     entry = replica.registry.upstreams.get("app")
     return set(entry.backends) if entry else set()
 
@@ -138,12 +138,12 @@ async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
     first = await boxes[0].lead_alone()
     try:
         for box in boxes[1:]:
-            context = encode_member(str(box.member), "", By(), 1.0)
+            context = encode_member(str(box.member), "", Actor(), 1.0)
             box.join()
             box.start()
-            await first.change(MemberChange.ADD_LEARNER, box.member, context)
+            await first.change_membership(MemberChange.ADD_LEARNER, box.member, context)
             await until(partial(caught_up, first, box.member))
-            await first.change(MemberChange.PROMOTE, box.member, context)
+            await first.change_membership(MemberChange.PROMOTE, box.member, context)
         yield boxes
     finally:
         for box in boxes:
@@ -162,7 +162,7 @@ async def test_single_member_leads_immediately_and_persists_its_writes(tmp_path:
     await box.stop()
 
     again = box.start()
-    await until(lambda: again.up_to_date)
+    await until(lambda: again.is_ready_leader)
 
     assert backends(again) == {"10.0.0.1:80", "10.0.0.2:80"}
     assert state_hash(again.registry) == before
@@ -203,7 +203,7 @@ async def test_write_without_a_quorum_is_rejected_and_never_applied(tmp_path: Pa
 
         write, read = await asyncio.gather(
             boxes[2].replica.propose(put("10.0.0.2:80")),
-            boxes[2].replica.confirm(),
+            boxes[2].replica.read_barrier(),
             return_exceptions=True,
         )
 
@@ -219,7 +219,7 @@ async def test_confirmed_read_sees_every_earlier_write(tmp_path: Path) -> None:
         for number in range(20):
             await boxes[number % 3].replica.propose(put(f"10.0.1.{number}:80"))
             reader = boxes[(number + 1) % 3].replica
-            await reader.confirm()
+            await reader.read_barrier()
             assert f"10.0.1.{number}:80" in backends(reader)
 
 
@@ -236,10 +236,10 @@ async def test_repeated_idempotency_key_is_applied_once(tmp_path: Path) -> None:
 
 async def test_leadership_is_transferred_cleanly(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
-        boxes[0].replica.transfer(2)
-        await until(lambda: boxes[1].replica.up_to_date)
+        boxes[0].replica.transfer_leadership(2)
+        await until(lambda: boxes[1].replica.is_ready_leader)
         await boxes[0].replica.propose(file("10.0.0.1:80"))
-        assert not boxes[0].replica.leads
+        assert not boxes[0].replica.is_leader
 
 
 async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
@@ -247,12 +247,12 @@ async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         boxes[0]._wires.cut.add(2)
-        boxes[0].replica.transfer(2)
+        boxes[0].replica.transfer_leadership(2)
         assert boxes[0].replica.status().transferee == 2
 
         await boxes[0].replica.propose(put("10.0.0.2:80"))
 
-        assert boxes[0].replica.status().transferee == NOBODY
+        assert boxes[0].replica.status().transferee == NO_MEMBER
         await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
 
 
@@ -262,8 +262,8 @@ async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> N
         late = Box(tmp_path / "9", boxes[0]._wires, 9)
         late.join()
         late.start()
-        await boxes[0].replica.change(
-            MemberChange.ADD_LEARNER, 9, encode_member("9", "", By(), 1.0)
+        await boxes[0].replica.change_membership(
+            MemberChange.ADD_LEARNER, 9, encode_member("9", "", Actor(), 1.0)
         )
         await until(lambda: backends(late.replica) == {"10.0.0.1:80"})
         assert late.restored

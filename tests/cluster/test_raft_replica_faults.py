@@ -16,16 +16,16 @@ from lb.cluster.state_machine import CannotApplyError, StateMachine
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
     CallOutcome,
-    Dropped,
     Entry,
     EntryKind,
-    Failed,
-    Placed,
+    FailedCall,
+    ProposalDropped,
+    ProposalPosition,
     SnapMeta,
     Snapshot,
 )
-from lb.registry import By, Fields, PatchBackend, Registry
-from lb.storage.log_store import DiskFullError, Sizes, Storage
+from lb.registry import Actor, BackendFields, PatchBackend, Registry
+from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes
 
 
 def test_unknown_membership_change_stops_applying() -> None:
@@ -46,7 +46,7 @@ async def test_unknown_membership_change_halts_the_member(
     replica = await box.lead_alone()
 
     with pytest.raises(UnknownOutcome):
-        await replica.change(MemberChange.ADD_LEARNER, 8, b"of a version to come")
+        await replica.change_membership(MemberChange.ADD_LEARNER, 8, b"of a version to come")
 
     assert not replica.running
     [why] = wires.halted
@@ -87,8 +87,8 @@ async def test_possibly_applied_write_is_never_reported_as_failed(
     def propose(_: bytes, ctx: bytes) -> None:
         tries.append(ctx)
         if len(tries) > 1:
-            raise Dropped("too many calls are waiting for a response")
-        replica.fail(Failed(ctx, CallOutcome.UNKNOWN, "the leader is none any more"))
+            raise ProposalDropped("too many calls are waiting for a response")
+        replica.fail_call(FailedCall(ctx, CallOutcome.UNKNOWN, "the leader is none any more"))
 
     monkeypatch.setattr(replica.node, "propose", propose)
     with pytest.raises(UnknownOutcome):
@@ -107,7 +107,7 @@ async def test_failed_snapshot_is_reported_and_retried(
         lambda _, context: seen.append(context["exception"])
     )
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_ENTRIES", 1)
-    monkeypatch.setattr("lb.cluster.snapshots.NO_ROOM_AGAIN", 0.0)
+    monkeypatch.setattr("lb.cluster.snapshots.DISK_FULL_RETRY_S", 0.0)
     with monkeypatch.context() as patch:
 
         def broken(_: Registry) -> bytes:
@@ -121,7 +121,7 @@ async def test_failed_snapshot_is_reported_and_retried(
         def full(*_: object) -> None:
             raise DiskFullError("no room")
 
-        patch.setattr(Storage, "put_snapshot", full)
+        patch.setattr(LogStore, "put_snapshot", full)
         await replica.propose(put("10.0.0.2:80"))
         await until(lambda: "not enough disk space for a snapshot" in caplog.text)
 
@@ -138,7 +138,7 @@ async def test_large_writes_leave_a_small_log(
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_BYTES", 100 << 10)
     monkeypatch.setattr("lb.cluster.snapshots.TRAILING_BYTES", 50 << 10)
     monkeypatch.setattr(
-        "lb.cluster.member_identity.SIZES", Sizes(segment=64 << 10, reserve=64 << 10)
+        "lb.cluster.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10)
     )
     box = Box(tmp_path / "a", Wires(), 7)
     box.found()
@@ -148,7 +148,11 @@ async def test_large_writes_leave_a_small_log(
         labels: dict[str, str | None] = {str(n): f"{number:0250}" for n in range(32)}
         await replica.propose(
             PatchBackend(
-                upstream="app", by=By(), at=1.0, key="10.0.0.1:80", fields=Fields(labels=labels)
+                upstream="app",
+                by=Actor(),
+                at=1.0,
+                key="10.0.0.1:80",
+                fields=BackendFields(labels=labels),
             )
         )
     await until(lambda: replica._log.last - replica._log.first < 20)
@@ -178,13 +182,13 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         leader, other = boxes[0].replica, boxes[1].replica
         monkeypatch.setattr(leader._disk._storage, "full", True)
-        monkeypatch.setattr("lb.cluster.raft_replica.ANSWER_SECONDS_MAX", 0.5)
+        monkeypatch.setattr("lb.cluster.raft_replica.REQUEST_TIMEOUT_S", 0.5)
         with pytest.raises(NotStored):
             await leader.propose(put("10.0.0.2:80"))
         with pytest.raises(UnknownOutcome):
             await other.propose(put("10.0.0.3:80"))
-        assert leader.leads
-        await other.confirm()
+        assert leader.is_leader
+        await other.read_barrier()
         assert backends(leader) == backends(other) == {"10.0.0.1:80"}
         monkeypatch.setattr(leader._disk._storage, "full", False)
         await leader.propose(put("10.0.0.2:80"))
@@ -236,9 +240,9 @@ async def test_abandoned_waiters_are_freed() -> None:
     waiting = PendingProposals()
     for number in range(10):
         ctx = waiting.new_ctx()
-        answer = waiting.proposed(ctx)
-        waiting.place(Placed(ctx, 100 + number // 2, 3), 0)
+        answer = waiting.add_proposal(ctx)
+        waiting.record_position(ProposalPosition(ctx, 100 + number // 2, 3), 0)
         assert len(waiting)
         answer.cancel()  # The wait timed out before the log reached that index.
-        waiting.forget(ctx)
+        waiting.discard(ctx)
     assert len(waiting) == 0

@@ -18,11 +18,11 @@ import click
 
 import lb.plugin
 import lb.testing
-from lb.admin.problems import KINDS
-from lb.admin.server import document
-from lb.cli.root import Lb
+from lb.admin.problems import PROBLEM_KINDS
+from lb.admin.server import openapi_document
+from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
-from lb.config.doc import describe, keys
+from lb.config.doc import describe_key, list_keys
 from lb.errors import ExitCode
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
@@ -49,14 +49,17 @@ def recorded() -> dict[str, str]:
 
 def write() -> None:
     """Record the current guarantees."""
-    head = "# The stable interfaces of 1.0. `make promises` writes this file; test_compatibility.py checks it.\n"
+    head = (
+        "# The stable interfaces of 1.0. `make promises` writes this file; "
+        "test_compatibility.py checks it.\n"
+    )
     RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
 
 
 def _config() -> Iterator[tuple[str, str]]:
-    for key in keys():
+    for key in list_keys():
         # Defaults and limits may be tuned, so they are not guaranteed.
-        [*kinds] = re.findall(r"^ *type: (.*?)(?:, \d+ to \d+)?$", describe(key), re.MULTILINE)
+        [*kinds] = re.findall(r"^ *type: (.*?)(?:, \d+ to \d+)?$", describe_key(key), re.MULTILINE)
         kind = kinds[0] if kinds else "a table"
         if "one of " in kind:  # More values may be added.
             for word in re.findall(r'"([^"]*)"', kind):
@@ -66,7 +69,7 @@ def _config() -> Iterator[tuple[str, str]]:
 
 
 def _api() -> Iterator[tuple[str, str]]:
-    api = document()
+    api = openapi_document()
     for path, methods in api["paths"].items():
         if path in UNPROMISED:
             continue
@@ -81,7 +84,7 @@ def _api() -> Iterator[tuple[str, str]]:
             continue
         for field, shape in schema.get("properties", {}).items():
             yield f"api {name}.{field}", _shape(shape)
-    for code, kind in KINDS.items():
+    for code, kind in PROBLEM_KINDS.items():
         yield f"api problem {code}", str(kind.status)
 
 
@@ -126,7 +129,7 @@ def _commands() -> Iterator[tuple[str, str]]:
 
     yield from walk(command, "")
     # A running version calls these in the next version during an upgrade.
-    for name in Lb.HIDDEN:
+    for name in RootGroup.HIDDEN:
         hidden = command.get_command(click.Context(command), name)
         assert hidden is not None
         yield from walk(hidden, f" {name}")

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from config.harness import Folder
+from config.harness import ConfigDir
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.chdir(tmp_path)
-    return Folder(tmp_path)
+    return ConfigDir(tmp_path)

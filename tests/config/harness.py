@@ -11,7 +11,7 @@ import jsonschema_rs
 import pytest
 
 from lb.config.doc import json_schema
-from lb.config.load import ConfigErrors, Loaded, Problem, load
+from lb.config.load import ConfigErrors, LoadedConfig, Problem, load
 
 SCHEMA = jsonschema_rs.validator_for(json_schema())
 SMALLEST = """
@@ -24,7 +24,7 @@ backends = ["127.0.0.1:9001", "127.0.0.1:9002"]
 """
 
 
-class Folder:
+class ConfigDir:
     """A working directory, so that messages use the relative paths that an operator would see."""
 
     def __init__(self, path: Path) -> None:
@@ -36,7 +36,7 @@ class Folder:
         path.write_bytes(text if isinstance(text, bytes) else dedent(text).encode())
         return name
 
-    def load(self, text: str, environ: Mapping[str, str] | None = None) -> Loaded:
+    def load(self, text: str, environ: Mapping[str, str] | None = None) -> LoadedConfig:
         """Load a valid config, and check that it also matches the schema that editors use."""
         loaded = load(self.write(text), environ or {})
         SCHEMA.validate(tomllib.loads((self.path / "lb.toml").read_text()))

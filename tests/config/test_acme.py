@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
 GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
@@ -14,20 +14,20 @@ def ordering(tls: str = '{ acme = "a.example" }', more: str = PLAIN) -> str:
     return SMALLEST.replace('upstream = "app"\n', f'upstream = "app"\ntls = {tls}\n') + more
 
 
-def test_acme_certificate_need_not_exist_yet(folder: Folder) -> None:
+def test_acme_certificate_need_not_exist_yet(folder: ConfigDir) -> None:
     loaded = folder.load(ordering('[{ acme = ["a.example", "B.example"] }]'))
     assert loaded.warnings == ()
     [pair] = loaded.config.listener["web"].tls
     assert pair.model_dump() == {"acme": ["a.example", "b.example"]}
     kept = folder.path / "lb-data/acme"
-    assert [cert for cert, _ in pair.files()] == [
+    assert [cert for cert, _ in pair.file_pairs()] == [
         str(kept / "a.example.pem"),
         str(kept / "b.example.pem"),
     ]
 
 
 def test_unused_section_is_not_serialized(
-    folder: Folder,
+    folder: ConfigDir,
 ) -> None:
     """An older version may take over after a downgrade, and would reject an unknown table."""
     assert "acme" not in folder.load(SMALLEST).config.model_dump_json(exclude_unset=True)
@@ -49,14 +49,14 @@ def test_unused_section_is_not_serialized(
         ("{}", "a certificate requires cert"),
     ],
 )
-def test_invalid_acme_settings_are_reported(folder: Folder, tls: str, message: str) -> None:
+def test_invalid_acme_settings_are_reported(folder: ConfigDir, tls: str, message: str) -> None:
     [found] = folder.errors(ordering(tls))
     assert found.message.startswith(message)
     assert found.line == 5
     assert found.hint
 
 
-def test_cluster_members_need_a_shared_secret(folder: Folder) -> None:
+def test_cluster_members_need_a_shared_secret(folder: ConfigDir) -> None:
     [found] = folder.errors(ordering(more=PLAIN + GROUP))
     assert "answer each other's ACME challenges" in found.message
     for secret in (
@@ -66,6 +66,6 @@ def test_cluster_members_need_a_shared_secret(folder: Folder) -> None:
         folder.load(ordering(more=PLAIN + GROUP + secret))
 
 
-def test_missing_port_80_listener_is_reported(folder: Folder) -> None:
+def test_missing_port_80_listener_is_reported(folder: ConfigDir) -> None:
     [warning] = folder.load(ordering(more="")).warnings
     assert "no plain HTTP listener is on port 80" in warning

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import trustme
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 from lb.config.diff import diff
-from lb.config.doc import show
+from lb.config.doc import render_config
 from lb.config.schema import Config
-from lb.config.secrets import HIDDEN_TOO, read_file
-from lb.control.parser_process import loaded_from_plain, loaded_to_plain
+from lb.config.secrets import ALLOW_REDACTED, read_secret_file
+from lb.control.parser_process import loaded_from_dict, loaded_to_dict
 from lb.control.reloader import keep_restart_keys
 
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -31,14 +31,14 @@ def certificate(folder: Path) -> None:
     (folder / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
 
 
-def test_only_the_digest_of_a_token_is_stored(folder: Folder) -> None:
+def test_only_the_digest_of_a_token_is_stored(folder: ConfigDir) -> None:
     (token,) = folder.load(f"{SMALLEST}[admin]\n{OPS}").config.admin.tokens
 
     assert (token.name, token.role, token.token) == ("ops", "admin", DIGEST)
     assert DIGEST not in repr(token)
 
 
-def test_digest_can_be_given_instead_of_the_token(folder: Folder) -> None:
+def test_digest_can_be_given_instead_of_the_token(folder: ConfigDir) -> None:
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token = "{DIGEST}", role = "read" }}'
 
     loaded = folder.load(text)
@@ -48,22 +48,22 @@ def test_digest_can_be_given_instead_of_the_token(folder: Folder) -> None:
 
 
 def test_token_file_may_disappear_after_it_was_read(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many tools replace a file by deleting and recreating it."""
     path = folder.write(f"{TOKEN}\n", "ops.token")
 
     def read(name: str) -> str:
-        text = read_file(name)
+        text = read_secret_file(name)
         Path(name).unlink()
         return text
 
-    monkeypatch.setattr("lb.config.secret_files.read_file", read)
+    monkeypatch.setattr("lb.config.secret_files.read_secret_file", read)
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token_file = "{path}", role = "read" }}'
     assert folder.load(text).config.admin.tokens[0].token == DIGEST
 
 
-def test_token_from_a_file_and_from_the_environment(folder: Folder) -> None:
+def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
     folder.write(f"{TOKEN}\n", "conf.d/ops.token")
     text = f"""{SMALLEST}
     [admin]
@@ -137,13 +137,13 @@ def test_token_from_a_file_and_from_the_environment(folder: Folder) -> None:
         ('"x"', ['2:10 "x" is not a table']),
     ],
 )
-def test_invalid_tokens_are_rejected(folder: Folder, tokens: str, messages: list[str]) -> None:
+def test_invalid_tokens_are_rejected(folder: ConfigDir, tokens: str, messages: list[str]) -> None:
     found = folder.messages(f"[admin]\ntokens = {tokens}\n{SMALLEST}")
 
     assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
 
 
-def test_questionable_tokens_cause_warnings(folder: Folder) -> None:
+def test_questionable_tokens_cause_warnings(folder: ConfigDir) -> None:
     text = f"""{SMALLEST}
     [admin]
     tokens = [{{ name = "o", token = "short", role = "register", upstreams = ["elsewhere"] }}]
@@ -157,7 +157,7 @@ def test_questionable_tokens_cause_warnings(folder: Folder) -> None:
 @pytest.mark.parametrize(
     "address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"]
 )
-def test_non_local_address_requires_tls_and_tokens(folder: Folder, address: str) -> None:
+def test_non_local_address_requires_tls_and_tokens(folder: ConfigDir, address: str) -> None:
     certificate(folder.path)
     head = f'[admin]\naddress = "{address}"\n'
     for missing, rest in (("tls", OPS), ("tokens", TLS), ("tls", "")):
@@ -170,7 +170,7 @@ def test_non_local_address_requires_tls_and_tokens(folder: Folder, address: str)
     assert folder.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
 
 
-def test_invalid_token_is_not_also_reported_as_missing(folder: Folder) -> None:
+def test_invalid_token_is_not_also_reported_as_missing(folder: ConfigDir) -> None:
     """One run reports all errors, but no follow-on errors."""
     certificate(folder.path)
     text = f'[admin]\naddress = ":9900"\ntokens = [{{ name = "o" }}]\n{TLS}{SMALLEST}'
@@ -178,14 +178,14 @@ def test_invalid_token_is_not_also_reported_as_missing(folder: Folder) -> None:
     assert folder.messages(text) == ["3:11 a token requires role"]
 
 
-def test_unix_socket_does_not_support_tls(folder: Folder) -> None:
+def test_unix_socket_does_not_support_tls(folder: ConfigDir) -> None:
     certificate(folder.path)
     found = folder.messages(f'[admin]\naddress = "unix:/run/a.sock"\n{TLS}{SMALLEST}')
 
     assert found == ["3:7 TLS is not supported when the admin address is a Unix socket"]
 
 
-def test_certificates_are_validated(folder: Folder) -> None:
+def test_certificates_are_validated(folder: ConfigDir) -> None:
     certificate(folder.path)
     (folder.path / "a.key").write_text("none")
     (folder.path / "ca.pem").write_text("none")
@@ -198,28 +198,28 @@ def test_certificates_are_validated(folder: Folder) -> None:
     ]
 
 
-def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: Folder) -> None:
+def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: ConfigDir) -> None:
     loaded = folder.load(f"{SMALLEST}[admin]\n{OPS}")
 
-    shown = show(loaded.config) + loaded.config.model_dump_json()
+    shown = render_config(loaded.config) + loaded.config.model_dump_json()
     assert TOKEN not in shown
     assert DIGEST not in shown
     assert 'token = "***"' in shown
-    assert TOKEN not in str(loaded_to_plain(loaded))
-    assert loaded_from_plain(loaded_to_plain(loaded)).config == loaded.config
+    assert TOKEN not in str(loaded_to_dict(loaded))
+    assert loaded_from_dict(loaded_to_dict(loaded)).config == loaded.config
 
 
-def test_masked_running_config_can_be_compared(folder: Folder) -> None:
+def test_masked_running_config_can_be_compared(folder: ConfigDir) -> None:
     """`lb config diff` sees the file's tokens, but the running ones are masked."""
     config = folder.load(f"{SMALLEST}[admin]\n{OPS}").config
     shown = [config.model_dump(mode="json") for _ in range(2)]
 
-    running, wanted = (Config.model_validate(each, context=HIDDEN_TOO) for each in shown)
+    running, wanted = (Config.model_validate(each, context=ALLOW_REDACTED) for each in shown)
 
     assert not diff(running, wanted)
 
 
-def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: Folder) -> None:
+def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: ConfigDir) -> None:
     certificate(folder.path)
     old = folder.load(f"{SMALLEST}[admin]\n{OPS}").config
     new = folder.load(f"{SMALLEST}[admin]\n{OPS.replace(TOKEN, f'x{TOKEN}')}{TLS}").config
@@ -235,7 +235,7 @@ def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: Folder) -> None:
     assert "sha256" not in str(changes)
 
 
-def test_added_and_removed_tokens_are_named(folder: Folder) -> None:
+def test_added_and_removed_tokens_are_named(folder: ConfigDir) -> None:
     def tokens(*roles: str) -> Config:
         listed = ", ".join(
             f'{{ name = "t{index}", token = "{TOKEN}{index}", role = "{role}" }}'

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 from lb.config import plugins
 from lb.config.load import ConfigErrors, load
 from lb.plugin.loader import PluginError
@@ -24,7 +24,7 @@ class A(Plugin):
 USE = f'[plugins]\ndirs = "p"\nuse = "a"\n{SMALLEST}'
 
 
-def said(folder: Folder, config: str = USE) -> str:
+def said(folder: ConfigDir, config: str = USE) -> str:
     """Return the diagnostics for a config as they are printed."""
     folder.write(config)
     with pytest.raises(ConfigErrors) as raised:
@@ -139,13 +139,13 @@ BAD = {
 
 
 @pytest.mark.parametrize(("code", "words"), BAD.values(), ids=BAD)
-def test_invalid_plugin_file_is_reported(folder: Folder, code: str | bytes, words: str) -> None:
+def test_invalid_plugin_file_is_reported(folder: ConfigDir, code: str | bytes, words: str) -> None:
     folder.write(code, "p/a.py")
     assert words in said(folder)
     assert "unknown plugin" not in said(folder)  # The error in its file has already been reported.
 
 
-def test_hooks_may_take_anything_that_fits(folder: Folder) -> None:
+def test_hooks_may_take_anything_that_fits(folder: ConfigDir) -> None:
     code = (
         "def on_request(self, *any):\n    pass\n@staticmethod\ndef on_finish(req, end):\n    pass"
     )
@@ -153,7 +153,7 @@ def test_hooks_may_take_anything_that_fits(folder: Folder) -> None:
     assert folder.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_two_files_with_the_same_name(folder: Folder) -> None:
+def test_two_files_with_the_same_name(folder: ConfigDir) -> None:
     folder.write(GOOD, "p/a.py")
     folder.write(GOOD, "p/b.py")
     assert (
@@ -162,45 +162,45 @@ def test_two_files_with_the_same_name(folder: Folder) -> None:
     ) in said(folder)
 
 
-def test_name_clash_with_a_bundled_plugin(folder: Folder) -> None:
+def test_name_clash_with_a_bundled_plugin(folder: ConfigDir) -> None:
     folder.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
     assert "p/a.py:7:5: error: plugin headers is defined twice" in said(folder)
 
 
-def test_a_base_class_may_have_no_name(folder: Folder) -> None:
+def test_a_base_class_may_have_no_name(folder: ConfigDir) -> None:
     folder.write(GOOD.replace('name = "a"', "pass") + '\nclass B(A):\n    name = "a"\n', "p/a.py")
     assert folder.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_a_class_with_a_name_next_to_a_plugin(folder: Folder) -> None:
+def test_a_class_with_a_name_next_to_a_plugin(folder: ConfigDir) -> None:
     other = '\nfrom enum import Enum\nclass Colour(Enum):\n    name = "red"\n'
     folder.write(GOOD + other, "p/a.py")
     assert folder.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_a_file_without_any_plugin_is_a_warning(folder: Folder) -> None:
+def test_a_file_without_any_plugin_is_a_warning(folder: ConfigDir) -> None:
     folder.write("LIMIT = 3\n", "p/shared.py")
     folder.write(GOOD, "p/a.py")
     assert folder.load(USE).warnings == (f"{folder.path}/p/shared.py does not define a plugin",)
 
 
-def test_unknown_plugin_name(folder: Folder) -> None:
+def test_unknown_plugin_name(folder: ConfigDir) -> None:
     folder.write(GOOD.replace('"a"', '"greeter"'), "p/greeter.py")
     assert 'unknown plugin "greter"' in (text := said(folder, USE.replace('"a"', '"greter"')))
     assert 'did you mean "greeter"?' in text
 
 
-def test_missing_plugin_directory(folder: Folder) -> None:
+def test_missing_plugin_directory(folder: ConfigDir) -> None:
     assert "lb.toml:2:8: error: p cannot be read: No such file" in said(folder)
 
 
-def test_plugin_directory_is_not_a_directory(folder: Folder) -> None:
+def test_plugin_directory_is_not_a_directory(folder: ConfigDir) -> None:
     folder.write("", "p")
     assert "lb.toml:2:8: error: p is not a directory" in said(folder)
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o757])
-def test_plugin_directory_writable_by_others(folder: Folder, mode: int) -> None:
+def test_plugin_directory_writable_by_others(folder: ConfigDir, mode: int) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p", mode)
     text = said(folder)
@@ -208,21 +208,21 @@ def test_plugin_directory_writable_by_others(folder: Folder, mode: int) -> None:
     assert "chmod go-w p" in text
 
 
-def test_plugin_file_writable_by_others(folder: Folder) -> None:
+def test_plugin_file_writable_by_others(folder: ConfigDir) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p/a.py", 0o666)
     assert "p/a.py: error: this file is writable by other users" in said(folder)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_plugin_file_owned_by_another_user(folder: Folder) -> None:
+def test_plugin_file_owned_by_another_user(folder: ConfigDir) -> None:
     folder.write(GOOD, "p/a.py")
     os.chown("p/a.py", 12345, 12345)
     assert "p/a.py: error: this file is owned by another user" in said(folder)
 
 
 @pytest.mark.parametrize("kind", ["folder", "pipe", "nowhere"])
-def test_a_file_that_cannot_be_read(folder: Folder, kind: str) -> None:
+def test_a_file_that_cannot_be_read(folder: ConfigDir, kind: str) -> None:
     path = Path("p/a.py")
     path.parent.mkdir()
     if kind == "folder":
@@ -236,7 +236,7 @@ def test_a_file_that_cannot_be_read(folder: Folder, kind: str) -> None:
     assert wrong is None or f"p/a.py: error: the plugin file cannot be read: {wrong}" in text
 
 
-def test_too_many_files(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_files(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plugins, "FILES_MAX", 2)
     for name in "abc":
         folder.write(GOOD.replace('"a"', f'"{name}"'), f"p/{name}.py")
@@ -287,7 +287,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize(("fields", "written", "words"), SETTINGS.values(), ids=SETTINGS)
-def test_invalid_plugin_settings(folder: Folder, fields: str, written: str, words: str) -> None:
+def test_invalid_plugin_settings(folder: ConfigDir, fields: str, written: str, words: str) -> None:
     folder.write(with_config(fields), "p/a.py")
     use = f'{{ use = "a"{", " if written else ""}{written} }}'
     assert said(folder, USE.replace('use = "a"', f"use = {use}")).startswith(words)
@@ -305,13 +305,13 @@ def test_invalid_plugin_settings(folder: Folder, fields: str, written: str, word
         ),
     ],
 )
-def test_settings_that_a_config_cannot_express(folder: Folder, fields: str, words: str) -> None:
+def test_settings_that_a_config_cannot_express(folder: ConfigDir, fields: str, words: str) -> None:
     folder.write(with_config(fields), "p/a.py")
     assert words in said(folder)
 
 
 @pytest.mark.parametrize("name", ["copy", "json", "dict", "schema", "noun", "fields"])
-def test_settings_may_have_any_other_name(folder: Folder, name: str) -> None:
+def test_settings_may_have_any_other_name(folder: ConfigDir, name: str) -> None:
     folder.write(with_config(f"{name}: int = 1"), "p/a.py")
     loaded = folder.load(USE.replace('use = "a"', f'use = {{ use = "a", {name} = 2 }}'))
     assert loaded.config.plugins.use[0].values == {name: 2}
@@ -325,7 +325,9 @@ def test_permissions_are_checked_on_the_opened_file(
     for each in (ours, theirs):
         each.write_text("")
     theirs.chmod(0o666)
-    monkeypatch.setattr("lb.support.safe_open._open_now", lambda _, flags: os.open(theirs, flags))
+    monkeypatch.setattr(
+        "lb.support.safe_open._open_nonblocking", lambda _, flags: os.open(theirs, flags)
+    )
 
     with pytest.raises(PluginError, match="this file is writable by other users"):
-        plugins.read(str(ours))
+        plugins.read_plugin_file(str(ours))

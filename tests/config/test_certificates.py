@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
 
-from config.harness import Folder
+from config.harness import ConfigDir
 
 SITE = """
 [listener.web]
@@ -51,7 +51,7 @@ def as_certbot_leaves_them(folder: Path, issuer_at: str = "http://r1.example/") 
     (folder / "a.key").chmod(0o600)
 
 
-def test_certificate_without_its_chain_causes_a_warning(folder: Folder) -> None:
+def test_certificate_without_its_chain_causes_a_warning(folder: ConfigDir) -> None:
     as_certbot_leaves_them(folder.path)
 
     (warning,) = folder.load(SITE.format(cert="cert")).warnings
@@ -59,7 +59,7 @@ def test_certificate_without_its_chain_causes_a_warning(folder: Folder) -> None:
     assert not folder.load(SITE.format(cert="fullchain")).warnings
 
 
-def test_root_from_a_ca_directory_is_trusted_by_clients(folder: Folder) -> None:
+def test_root_from_a_ca_directory_is_trusted_by_clients(folder: ConfigDir) -> None:
     as_certbot_leaves_them(folder.path, "ldap:///CN=R1,CN=AIA,CN=Services")
 
     assert not folder.load(SITE.format(cert="cert")).warnings

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import trustme
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 from lb.config.diff import diff
-from lb.config.doc import describe, show
-from lb.config.store import StorePlace, store_place
-from lb.control.parser_process import loaded_from_plain, loaded_to_plain
+from lb.config.doc import describe_key, render_config
+from lb.config.store import StoreLocation, parse_store_url
+from lb.control.parser_process import loaded_from_dict, loaded_to_dict
 from lb.control.reloader import keep_restart_keys
 
 MEMBERS = 'members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901", c = "lb-c.example:9901" }\n'
@@ -32,7 +32,7 @@ def certificate(folder: Path, *names: str) -> None:
 TLS = 'tls = { cert = "a.pem", key = "a.key", ca = "ca.pem" }\n'
 
 
-def test_valid_cluster_section(folder: Folder) -> None:
+def test_valid_cluster_section(folder: ConfigDir) -> None:
     group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
     assert group is not None
@@ -43,7 +43,7 @@ def test_valid_cluster_section(folder: Folder) -> None:
     assert LONG not in repr(group)
 
 
-def test_default_is_a_single_member_cluster(folder: Folder) -> None:
+def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
     assert folder.load(SMALLEST).config.cluster is None
 
 
@@ -142,7 +142,7 @@ def test_default_is_a_single_member_cluster(folder: Folder) -> None:
     ],
 )
 def test_invalid_cluster_sections_are_rejected(
-    folder: Folder, text: str, messages: list[str]
+    folder: ConfigDir, text: str, messages: list[str]
 ) -> None:
     found = folder.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
 
@@ -159,7 +159,7 @@ def test_invalid_cluster_sections_are_rejected(
         'listen = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "${V:-false}"',
     ],
 )
-def test_local_cluster_needs_no_authentication(folder: Folder, text: str) -> None:
+def test_local_cluster_needs_no_authentication(folder: ConfigDir, text: str) -> None:
     loaded = folder.load(f"{SMALLEST}{NODE}[cluster]\n{text}\n")
 
     assert loaded.config.cluster is not None
@@ -182,7 +182,7 @@ def test_local_cluster_needs_no_authentication(folder: Folder, text: str) -> Non
     ],
 )
 def test_questionable_cluster_settings_cause_warnings(
-    folder: Folder, text: str, warning: str
+    folder: ConfigDir, text: str, warning: str
 ) -> None:
     certificate(folder.path, "b", "c")
 
@@ -197,14 +197,14 @@ def test_questionable_cluster_settings_cause_warnings(
     [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")],
 )
 def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
-    folder: Folder, voters: int, says: str
+    folder: ConfigDir, voters: int, says: str
 ) -> None:
     (problem,) = folder.errors(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\nvoters = {voters}\n')
 
     assert says in problem.message
 
 
-def test_instance_not_listed_in_members_can_only_join(folder: Folder) -> None:
+def test_instance_not_listed_in_members_can_only_join(folder: ConfigDir) -> None:
     text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
     assert any(
@@ -214,7 +214,7 @@ def test_instance_not_listed_in_members_can_only_join(folder: Folder) -> None:
     assert not any("can join the cluster but not bootstrap it" in each for each in joins)
 
 
-def test_a_certificate_of_the_group_that_fits(folder: Folder) -> None:
+def test_a_certificate_of_the_group_that_fits(folder: ConfigDir) -> None:
     certificate(folder.path, "a")
     loaded = folder.load(f"{SMALLEST}{NODE}{GROUP}{TLS}")
 
@@ -225,7 +225,7 @@ def test_a_certificate_of_the_group_that_fits(folder: Folder) -> None:
     assert loaded.config.cluster.tls.ca == str(folder.path / "ca.pem")
 
 
-def test_two_line_secret_supports_rotation(folder: Folder) -> None:
+def test_two_line_secret_supports_rotation(folder: ConfigDir) -> None:
     folder.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
     (folder.path / "cluster.secret").chmod(0o600)
     group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
@@ -246,7 +246,7 @@ def test_two_line_secret_supports_rotation(folder: Folder) -> None:
         (b"a\x07b", "a secret must not contain control characters"),
     ],
 )
-def test_a_secret_file_that_cannot_be_used(folder: Folder, content: bytes, message: str) -> None:
+def test_a_secret_file_that_cannot_be_used(folder: ConfigDir, content: bytes, message: str) -> None:
     folder.write(content, "cluster.secret")
 
     (problem,) = folder.errors(f'{NODE}{GROUP}secret_file = "cluster.secret"\n{SMALLEST}')
@@ -258,22 +258,22 @@ def test_a_secret_file_that_cannot_be_used(folder: Folder, content: bytes, messa
 # --- Display and serialization ---
 
 
-def test_secrets_are_shown_as_stars(folder: Folder) -> None:
+def test_secrets_are_shown_as_stars(folder: ConfigDir) -> None:
     config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config
 
-    assert 'secret = "***"' in show(config)
-    assert LONG not in show(config) + config.model_dump_json() + repr(config)
+    assert 'secret = "***"' in render_config(config)
+    assert LONG not in render_config(config) + config.model_dump_json() + repr(config)
 
 
-def test_shown_config_with_secret_files_can_be_loaded(folder: Folder) -> None:
+def test_shown_config_with_secret_files_can_be_loaded(folder: ConfigDir) -> None:
     folder.write(LONG, "cluster.secret")
     config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config
 
-    assert LONG not in show(config)
-    assert folder.load(show(config)).config == config
+    assert LONG not in render_config(config)
+    assert folder.load(render_config(config)).config == config
 
 
-def test_an_error_never_quotes_a_secret(folder: Folder) -> None:
+def test_an_error_never_quotes_a_secret(folder: ConfigDir) -> None:
     text = f'{NODE}{GROUP}secret = "{LONG}" x\n'
     assert all(LONG not in str(each) for each in folder.errors(text))
     tokens = f'[admin]\ntokens = [{{ name = "ops", token = "{LONG}", rol = "x" }}]\n{SMALLEST}'
@@ -283,10 +283,10 @@ def test_an_error_never_quotes_a_secret(folder: Folder) -> None:
     assert all("***" in each.source_line for each in problems)
 
 
-def test_secrets_survive_serialization_between_processes(folder: Folder) -> None:
+def test_secrets_survive_serialization_between_processes(folder: ConfigDir) -> None:
     loaded = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n')
 
-    again = loaded_from_plain(loaded_to_plain(loaded))
+    again = loaded_from_dict(loaded_to_dict(loaded))
 
     assert again.config == loaded.config
     assert again.config.cluster is not None
@@ -320,7 +320,7 @@ def test_secrets_survive_serialization_between_processes(folder: Folder) -> None
     ],
 )  # fmt: skip
 def test_cluster_changes_report_what_they_require(
-    folder: Folder, before: str, after: str, changed: list[str], needs_restart: list[str]
+    folder: ConfigDir, before: str, after: str, changed: list[str], needs_restart: list[str]
 ) -> None:
     old = folder.load(f"{SMALLEST}{NODE}{before}\n").config
     new = folder.load(f"{SMALLEST}{NODE}{after}\n").config
@@ -342,8 +342,8 @@ def test_cluster_changes_report_what_they_require(
 
 
 def test_cluster_keys_state_whether_they_need_a_restart() -> None:
-    assert "Changing this key requires a restart." in describe("cluster.members")
-    assert "Changing this key requires a restart." not in describe("cluster.secret")
+    assert "Changing this key requires a restart." in describe_key("cluster.members")
+    assert "Changing this key requires a restart." not in describe_key("cluster.secret")
 
 
 # --- External store ---
@@ -352,17 +352,17 @@ def test_cluster_keys_state_whether_they_need_a_restart() -> None:
 STORE = f'{SMALLEST}{NODE}[cluster]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
 
 
-def test_external_store_supplies_the_members(folder: Folder) -> None:
+def test_external_store_supplies_the_members(folder: ConfigDir) -> None:
     (folder.path / "store.password").write_text("a-password\n")
     (folder.path / "store.password").chmod(0o600)
     lines = 'store = "etcd://lb@10.0.0.9,[::1]:2380/x/y"\nstore_password_file = "store.password"\n'
     config = folder.load(STORE + lines).config
     assert config.cluster is not None
     assert config.cluster.store is not None
-    place = store_place(config.cluster.store)
-    assert place == StorePlace("etcd", ("10.0.0.9:2379", "[::1]:2380"), "lb", "x/y")
+    place = parse_store_url(config.cluster.store)
+    assert place == StoreLocation("etcd", ("10.0.0.9:2379", "[::1]:2380"), "lb", "x/y")
     assert config.cluster.store_password == "a-password"
-    assert "a-password" not in repr(config) + show(config)
+    assert "a-password" not in repr(config) + render_config(config)
 
 
 @pytest.mark.parametrize(
@@ -379,13 +379,13 @@ def test_external_store_supplies_the_members(folder: Folder) -> None:
         ('store = "etcd://10.0.0.9"\njoin = "10.0.0.2:1"', "join cannot be used with store"),
     ],
 )
-def test_invalid_store_settings_are_rejected(folder: Folder, line: str, message: str) -> None:
+def test_invalid_store_settings_are_rejected(folder: ConfigDir, line: str, message: str) -> None:
     (problem,) = folder.errors(f"{STORE}{line}\n")
     assert message in str(problem)
 
 
 # The second password makes the URL invalid.
 @pytest.mark.parametrize("password", ["hunter2", "hunter2/x"])
-def test_a_password_in_a_url_is_not_repeated(folder: Folder, password: str) -> None:
+def test_a_password_in_a_url_is_not_repeated(folder: ConfigDir, password: str) -> None:
     (problem,) = folder.errors(f'{STORE}store = "redis://lb:{password}@10.0.0.9"\n')
     assert "hunter2" not in str(problem)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 
 TWO = "[upstream.a]\n[upstream.b]\n"
 
@@ -106,7 +106,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ('[route.a]\nupstream = { a = "100%" }\n' + TWO, []),
     ],
 )
-def test_errors_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
+def test_errors_across_tables(folder: ConfigDir, text: str, messages: list[str]) -> None:
     if messages:
         assert folder.messages(text) == messages
     else:
@@ -150,11 +150,11 @@ def test_errors_across_tables(folder: Folder, text: str, messages: list[str]) ->
         ),
     ],
 )
-def test_warnings(folder: Folder, text: str, warning: str) -> None:
+def test_warnings(folder: ConfigDir, text: str, warning: str) -> None:
     assert any(each.startswith(warning) for each in folder.load(text).warnings)
 
 
-def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: Folder) -> None:
+def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: ConfigDir) -> None:
     route = "[route.x]\nupstream = 'app'\nhost = '[2001:DB8:0:0::1]'"
     assert folder.load(SMALLEST + route).config.route["x"].host == ["[2001:db8::1]"]
 
@@ -168,7 +168,7 @@ def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: Folder) -> Non
         ("path = '/'", "host = 'a.example'"),
     ],
 )
-def test_no_warning_when_no_route_is_shadowed(folder: Folder, acme: str, shop: str) -> None:
+def test_no_warning_when_no_route_is_shadowed(folder: ConfigDir, acme: str, shop: str) -> None:
     inner = "[listener.inner]\naddress = ':81'\n"
     routes = f"[route.acme]\n{acme}\nupstream = 'app'\n[route.shop]\n{shop}\nupstream = 'app'"
 
@@ -192,7 +192,7 @@ def test_no_warning_when_no_route_is_shadowed(folder: Folder, acme: str, shop: s
         ("path = '~^/api/v'\nhost = 'a.example'", "path = '/api'\nhost = '*.example'"),
     ],
 )
-def test_pattern_partly_shadowed_by_a_prefix(folder: Folder, pattern: str, prefix: str) -> None:
+def test_pattern_partly_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, prefix: str) -> None:
     test_no_warning_when_no_route_is_shadowed(folder, pattern, prefix)
 
 
@@ -208,7 +208,7 @@ def test_pattern_partly_shadowed_by_a_prefix(folder: Folder, pattern: str, prefi
         ),
     ],
 )
-def test_pattern_fully_shadowed_by_a_prefix(folder: Folder, pattern: str, prefix: str) -> None:
+def test_pattern_fully_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, prefix: str) -> None:
     routes = f"[route.a]\n{pattern}\nupstream = 'app'\n[route.b]\n{prefix}\nupstream = 'app'"
     [warning] = folder.load(SMALLEST + routes).warnings
     assert warning.startswith("route.a: ")

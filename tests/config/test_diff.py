@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 from lb.config.diff import diff
 
 ROUTE = '[route.a]\nupstream = "app"\n'
@@ -53,7 +53,7 @@ ROUTE = '[route.a]\nupstream = "app"\n'
     ],
 )
 def test_changes_are_described(
-    folder: Folder, before: str, after: str, changed: list[str | None]
+    folder: ConfigDir, before: str, after: str, changed: list[str | None]
 ) -> None:
     old = folder.load(f"{SMALLEST}{before}").config
     new = folder.load(f"{SMALLEST}{after}").config
@@ -65,13 +65,13 @@ def test_changes_are_described(
     assert bool(got) == bool(changed)
 
 
-def test_a_version(folder: Folder) -> None:
+def test_a_version(folder: ConfigDir) -> None:
     new = folder.load("serial = 2\n" + SMALLEST).config
 
     assert diff(folder.load(SMALLEST).config, new).changed == ["serial set to 2"]
 
 
-def test_changes_that_need_a_restart(folder: Folder) -> None:
+def test_changes_that_need_a_restart(folder: ConfigDir) -> None:
     old = folder.load("[node]\nname = 'a'\n" + SMALLEST).config
     new = folder.load(
         "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"
@@ -79,7 +79,7 @@ def test_changes_that_need_a_restart(folder: Folder) -> None:
     ).config
     changes = diff(old, new)
 
-    assert changes.as_plain() == {
+    assert changes.to_dict() == {
         "changed": ['node.drain_timeout "30s" -> "1s"'],
         "needs_restart": [
             'node.name "a" -> "b"',

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from config.harness import SMALLEST, Folder
-from lb.config import toml_writer as toml
-from lb.config.doc import describe, json_schema, keys, show
-from lb.config.reference import page
-from lb.config.sample import sample
+from config.harness import SMALLEST, ConfigDir
+from lb.config import toml_writer
+from lb.config.doc import describe_key, json_schema, list_keys, render_config
+from lb.config.reference import render_page
+from lb.config.sample import read_sample_config
 from lb.errors import OperatorError
 
 FULL = (
@@ -44,9 +44,9 @@ FULL = (
 )
 
 
-@pytest.mark.parametrize("key", keys())
+@pytest.mark.parametrize("key", list_keys())
 def test_every_key_is_described(key: str) -> None:
-    text = describe(key)
+    text = describe_key(key)
 
     assert key.rpartition(".")[2] in text.split("\n")[0]
     assert len(text.split("\n")[1]) > 10
@@ -55,15 +55,15 @@ def test_every_key_is_described(key: str) -> None:
 
 
 def test_description_of_a_key() -> None:
-    assert describe("listener.timeouts.idle") == (
+    assert describe_key("listener.timeouts.idle") == (
         "listener.timeouts.idle\n  How long an idle keep-alive connection stays open between"
         ' requests.\n  type: duration, such as "250ms", "2s", "5m" or "1h"\n  default: "75s"'
     )
-    assert describe("listener.web.timeouts.idle") == describe("listener.timeouts.idle")
-    assert describe("listener.web.timeouts") == describe("listener.timeouts")
-    assert "Not yet supported" in describe("upstream.api.backends.ttl")
-    assert "Changing this key requires a restart." in describe("node.workers")
-    assert "listener" in describe("")
+    assert describe_key("listener.web.timeouts.idle") == describe_key("listener.timeouts.idle")
+    assert describe_key("listener.web.timeouts") == describe_key("listener.timeouts")
+    assert "Not yet supported" in describe_key("upstream.api.backends.ttl")
+    assert "Changing this key requires a restart." in describe_key("node.workers")
+    assert "listener" in describe_key("")
 
 
 @pytest.mark.parametrize(
@@ -80,15 +80,15 @@ def test_description_of_a_key() -> None:
 )
 def test_unknown_key_has_no_description(key: str, hint: str) -> None:
     with pytest.raises(OperatorError) as raised:
-        describe(key)
+        describe_key(key)
     assert hint in raised.value.hint
 
 
-def test_shown_config_can_be_loaded(folder: Folder) -> None:
+def test_shown_config_can_be_loaded(folder: ConfigDir) -> None:
     config = folder.load(FULL).config
 
-    assert folder.load(show(config)).config == config
-    assert 'address = ["0.0.0.0:8080"]' in show(config)
+    assert folder.load(render_config(config)).config == config
+    assert 'address = ["0.0.0.0:8080"]' in render_config(config)
 
 
 def test_the_json_schema() -> None:
@@ -106,18 +106,18 @@ def test_the_json_schema() -> None:
 # --- The sample -------------------------------------------------------------------------------
 
 
-def test_the_sample_loads(folder: Folder) -> None:
-    assert folder.load(sample()).warnings == ()
+def test_the_sample_loads(folder: ConfigDir) -> None:
+    assert folder.load(read_sample_config()).warnings == ()
 
 
-def test_sample_comments_are_accurate(folder: Folder) -> None:
+def test_sample_comments_are_accurate(folder: ConfigDir) -> None:
     """Each commented-out line is valid, and any default that it states is correct."""
-    text = re.sub(r"^# (?=\w+ = |\[)", "", sample(), flags=re.MULTILINE)
+    text = re.sub(r"^# (?=\w+ = |\[)", "", read_sample_config(), flags=re.MULTILINE)
     text = re.sub(r"^  # (?=\{)", "  ", text, flags=re.MULTILINE)
     text = text.replace("/var/lib/lb", "lb-data")
     (folder.path / "plugins").mkdir(mode=0o700)
     config = folder.load(text).config
-    plain = folder.load(sample()).config
+    plain = folder.load(read_sample_config()).config
 
     assert config.route.keys() == {"api", "old", "page"}
     assert config.listener["web"].limits == plain.listener["web"].limits
@@ -134,21 +134,21 @@ def test_sample_comments_are_accurate(folder: Folder) -> None:
 
 
 def test_the_sample_has_every_key() -> None:
-    text = sample()
-    for key in keys():
+    text = read_sample_config()
+    for key in list_keys():
         assert re.search(rf"\b{re.escape(key.rpartition('.')[2])}\b", text), key
 
 
-def test_the_sample_is_found_in_a_wheel(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_sample_is_found_in_a_wheel(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write("# from the wheel", "lb/_conf/lb.toml")
     missing = folder.path / "missing"
     monkeypatch.setattr(
-        "lb.config.sample._PLACES", (folder.path / "lb" / "_conf" / "lb.toml", missing)
+        "lb.config.sample._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing)
     )
-    assert sample() == "# from the wheel"
-    monkeypatch.setattr("lb.config.sample._PLACES", (missing,))
+    assert read_sample_config() == "# from the wheel"
+    monkeypatch.setattr("lb.config.sample._SAMPLE_PATHS", (missing,))
     with pytest.raises(OperatorError, match="is missing"):
-        sample()
+        read_sample_config()
 
 
 # --- Writing TOML -----------------------------------------------------------------------------
@@ -163,7 +163,7 @@ VALUES = st.recursive(
 
 @given(st.dictionaries(TEXT, st.dictionaries(TEXT, VALUES, max_size=4), max_size=4))
 def test_written_toml_round_trips(tree: dict[str, Any]) -> None:
-    read = tomllib.loads(toml.write(tree))
+    read = tomllib.loads(toml_writer.dumps(tree))
 
     assert _unescaped(read) == {key: table for key, table in tree.items() if table}
 
@@ -186,7 +186,7 @@ def test_key_reference_lists_no_removed_key() -> None:
     written = re.findall(
         r"^\| `([\w.]+)` \|", (root / "docs/reference/config.md").read_text(), re.MULTILINE
     )
-    now = re.findall(r"^\| `([\w.]+)` \|", page(), re.MULTILINE)
+    now = re.findall(r"^\| `([\w.]+)` \|", render_page(), re.MULTILINE)
 
     assert len(written) > 100
     assert set(written) <= set(now), "make docs"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from config.harness import Folder
-from lb.config.doc import show
+from config.harness import ConfigDir
+from lb.config.doc import render_config
 from lb.config.error_pages import PAGE_BYTES_MAX
 from lb.config.schema import Config
-from lb.config.secrets import REVEALED
+from lb.config.secrets import DUMP_PLAINTEXT
 
 LISTENER = """
 [listener.web]
@@ -15,19 +15,19 @@ error_pages = { 502 = "down.html" }
 """
 
 
-def test_page_is_loaded_with_the_config_and_shown_by_name(folder: Folder) -> None:
+def test_page_is_loaded_with_the_config_and_shown_by_name(folder: ConfigDir) -> None:
     folder.write("<h1>Soon</h1>", "down.html")
     loaded = folder.load(LISTENER)
 
     assert loaded.config.listener["web"].pages["502"]["text"] == "<h1>Soon</h1>"
     # Listing the file lets changes be detected.
     assert str(folder.path / "down.html") in loaded.files
-    assert "Soon" not in show(loaded.config)
-    plain = loaded.config.model_dump(mode="json", context=REVEALED)
+    assert "Soon" not in render_config(loaded.config)
+    plain = loaded.config.model_dump(mode="json", context=DUMP_PLAINTEXT)
     assert Config.model_validate(plain) == loaded.config
 
 
-def test_invalid_pages_are_rejected(folder: Folder) -> None:
+def test_invalid_pages_are_rejected(folder: ConfigDir) -> None:
     assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: No such file or directory"]
     folder.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
     assert folder.messages(LISTENER) == [
@@ -38,7 +38,7 @@ def test_invalid_pages_are_rejected(folder: Folder) -> None:
     ]
 
 
-def test_replace_errors_requires_a_page_for_each_status(folder: Folder) -> None:
+def test_replace_errors_requires_a_page_for_each_status(folder: ConfigDir) -> None:
     folder.write("<h1>Soon</h1>", "down.html")
     assert folder.load(LISTENER + "replace_errors = 502").config.listener["web"].replace_errors
     assert folder.messages(LISTENER + "replace_errors = [502, 503]") == [

@@ -6,11 +6,11 @@ import os
 
 import pytest
 
-from config.harness import SMALLEST, Folder
-from lb.config.kubernetes import SECRETS
+from config.harness import SMALLEST, ConfigDir
+from lb.config.kubernetes import ACCOUNT_DIR
 
 
-def warns(folder: Folder, server: str, more: str = 'token_file = "cluster.token"') -> bool:
+def warns(folder: ConfigDir, server: str, more: str = 'token_file = "cluster.token"') -> bool:
     loaded = folder.load(f'{SMALLEST}\n[kubernetes]\nserver = "{server}"\n{more}\n')
     return any("sent unencrypted" in each for each in loaded.warnings)
 
@@ -26,7 +26,7 @@ def warns(folder: Folder, server: str, more: str = 'token_file = "cluster.token"
         "[",
     ],
 )
-def test_a_token_for_a_remote_http_server_is_warned_about(folder: Folder, host: str) -> None:
+def test_a_token_for_a_remote_http_server_is_warned_about(folder: ConfigDir, host: str) -> None:
     assert warns(folder, f"http://{host}")
     assert not warns(folder, f"https://{host}")
 
@@ -34,16 +34,16 @@ def test_a_token_for_a_remote_http_server_is_warned_about(folder: Folder, host: 
 @pytest.mark.parametrize(
     "host", ["127.0.0.1:8001", "LocalHost:8001", "[::1]", "[::ffff:127.0.0.1]"]
 )
-def test_kubectl_proxy_on_loopback_is_not_warned_about(folder: Folder, host: str) -> None:
+def test_kubectl_proxy_on_loopback_is_not_warned_about(folder: ConfigDir, host: str) -> None:
     assert not warns(folder, f"http://{host}")
 
 
 @pytest.mark.parametrize("in_a_pod", [True, False])
 def test_the_default_token_counts_only_if_it_exists(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch, in_a_pod: bool
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch, in_a_pod: bool
 ) -> None:
     exists = os.path.exists
     monkeypatch.setattr(
-        os.path, "exists", lambda path: in_a_pod if path == f"{SECRETS}/token" else exists(path)
+        os.path, "exists", lambda path: in_a_pod if path == f"{ACCOUNT_DIR}/token" else exists(path)
     )
     assert warns(folder, "http://10.0.0.1:8080", "") == in_a_pod

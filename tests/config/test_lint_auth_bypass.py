@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 
 IP = 'plugins = [{ use = "ip_filter", allow = "10.0.0.0/8" }]'
 REST = "[route.rest]\npath = '/'\nupstream = 'app'"
@@ -24,7 +24,7 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
     ],
 )
 def test_bypassable_guard_causes_a_warning(
-    folder: Folder, guarded: str, rest: str, says: str
+    folder: ConfigDir, guarded: str, rest: str, says: str
 ) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     other = OTHER if "other" in rest else ""
@@ -53,13 +53,13 @@ def test_bypassable_guard_causes_a_warning(
         ("", REST.replace("'/'", "'/open'")),
     ],
 )
-def test_safe_configs_cause_no_warning(folder: Folder, guarded: str, rest: str) -> None:
+def test_safe_configs_cause_no_warning(folder: ConfigDir, guarded: str, rest: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     warnings = folder.load(SMALLEST + OTHER + config).warnings
     assert not [each for each in warnings if "nginx" in each]
 
 
-def test_listener_and_global_guards_cover_every_route(folder: Folder) -> None:
+def test_listener_and_global_guards_cover_every_route(folder: ConfigDir) -> None:
     config = f"[route.admin]\npath = '/admin'\nupstream = 'app'\n{IP}\n{REST}\n"
     own = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{IP}')
     assert folder.load(own + config).warnings == ()

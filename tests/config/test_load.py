@@ -8,17 +8,17 @@ from time import process_time
 
 import pytest
 
-from config.harness import SMALLEST, Folder
+from config.harness import SMALLEST, ConfigDir
 from lb.balance import POLICIES
-from lb.config import sources as files
+from lb.config import sources
 from lb.config.diagnostics import PROBLEMS_MAX
 from lb.config.load import ConfigErrors, find_config, load
 from lb.config.schema import Config
-from lb.config.sources import Draft
+from lb.config.sources import CandidateFile
 from lb.errors import UsageError
 
 
-def test_the_smallest_file(folder: Folder) -> None:
+def test_the_smallest_file(folder: ConfigDir) -> None:
     loaded = folder.load(SMALLEST)
 
     assert loaded.config.listener["web"].address == ["0.0.0.0:8080"]
@@ -30,7 +30,7 @@ def test_the_smallest_file(folder: Folder) -> None:
     assert loaded.config.node.data_dir == str(folder.path / "lb-data")
 
 
-def test_error_format(folder: Folder) -> None:
+def test_error_format(folder: ConfigDir) -> None:
     folder.write(
         """
         [upstream.app]
@@ -57,7 +57,7 @@ def test_error_format(folder: Folder) -> None:
     )
 
 
-def test_one_run_reports_all_errors(folder: Folder) -> None:
+def test_one_run_reports_all_errors(folder: ConfigDir) -> None:
     """Covers unknown keys, bad and missing values, dangling names and duplicate addresses."""
     found = folder.messages(
         """
@@ -126,13 +126,13 @@ def test_one_run_reports_all_errors(folder: Folder) -> None:
         ('[listener.web]\naddress = ":80"\nupstream = "app"', "add [upstream.app]"),
     ],
 )
-def test_closest_valid_name_is_suggested(folder: Folder, line: str, hint: str) -> None:
+def test_closest_valid_name_is_suggested(folder: ConfigDir, line: str, hint: str) -> None:
     assert any(hint in problem.hint for problem in folder.errors(line))
 
 
 @pytest.mark.parametrize("key", ["ttl", "labels"])
 @pytest.mark.parametrize("value", ['"x"', "1", "[]", "{ a = { b = 1 } }"])
-def test_unimplemented_keys_are_always_rejected(folder: Folder, key: str, value: str) -> None:
+def test_unimplemented_keys_are_always_rejected(folder: ConfigDir, key: str, value: str) -> None:
     """The key has a meaning in other software but no effect here, whatever its value."""
     backend = f'{{ address = "a:1", {key} = {value} }}'
     problems = folder.errors(f"[upstream.app]\nbackends = [{backend}]\n")
@@ -169,7 +169,7 @@ def test_unimplemented_keys_are_always_rejected(folder: Folder, key: str, value:
     ],
 )
 def test_invalid_toml_is_reported(
-    folder: Folder, text: str, message: str | None, hint: str
+    folder: ConfigDir, text: str, message: str | None, hint: str
 ) -> None:
     (problem,) = folder.errors(text.encode())
     assert message in (None, f"{problem.line}:{problem.column} {problem.message}")
@@ -177,15 +177,15 @@ def test_invalid_toml_is_reported(
 
 
 def test_positions_are_computed_only_when_there_is_an_error(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With thousands of upstreams, computing positions takes longer than everything else."""
     folder.write('[listener.web]\naddress = ":80"\nupstream = "a"\n[upstream.a]\n')
-    monkeypatch.setattr(files, "scan", None)
+    monkeypatch.setattr(sources, "scan_positions", None)
     load("lb.toml", {})
 
 
-def test_long_lines_are_truncated_and_kept_printable(folder: Folder) -> None:
+def test_long_lines_are_truncated_and_kept_printable(folder: ConfigDir) -> None:
     (problem,) = folder.errors(f'x = "{"y" * 5000}\x1b[31m"'.encode())
     text = str(problem)
 
@@ -195,7 +195,7 @@ def test_long_lines_are_truncated_and_kept_printable(folder: Folder) -> None:
     assert source[marks.index("^")] == "*"
 
 
-def test_number_of_reported_errors_is_limited(folder: Folder) -> None:
+def test_number_of_reported_errors_is_limited(folder: ConfigDir) -> None:
     folder.write("".join(f"key{number} = 1\n" for number in range(5000)))
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {})
@@ -207,7 +207,7 @@ def test_number_of_reported_errors_is_limited(folder: Folder) -> None:
 # --- Files ------------------------------------------------------------------------------------
 
 
-def only(folder: Folder, name: str) -> str:
+def only(folder: ConfigDir, name: str) -> str:
     with pytest.raises(ConfigErrors) as raised:
         load(name, {})
     text, last = str(raised.value).split("\n", 1)
@@ -215,41 +215,41 @@ def only(folder: Folder, name: str) -> str:
     return text
 
 
-def test_a_missing_file(folder: Folder) -> None:
+def test_a_missing_file(folder: ConfigDir) -> None:
     assert only(folder, "x.toml") == (
         'x.toml: error: no such file; create one with "lb init", or specify another file with -c'
     )
 
 
-def test_config_path_is_a_directory(folder: Folder) -> None:
+def test_config_path_is_a_directory(folder: ConfigDir) -> None:
     assert only(folder, ".").startswith(".: error: is a directory, not a file")
 
 
-def test_a_pipe_without_a_writer(folder: Folder) -> None:
+def test_a_pipe_without_a_writer(folder: ConfigDir) -> None:
     os.mkfifo("pipe")
 
     assert only(folder, "pipe").startswith("pipe: error: cannot be read: is not a regular file")
 
 
-def test_an_unreadable_file(folder: Folder) -> None:
+def test_an_unreadable_file(folder: ConfigDir) -> None:
     os.symlink("loop", "loop")
 
     assert only(folder, "loop").startswith("loop: error: cannot be read: Too many levels")
 
 
-def test_not_utf8(folder: Folder) -> None:
+def test_not_utf8(folder: ConfigDir) -> None:
     (problem,) = folder.errors(b"# caf\xc3\xa9\nx = '\xff'\n")
 
     assert str(problem).startswith("lb.toml:2:6: error: invalid UTF-8: byte 0xff")
 
 
-def test_a_byte_order_mark_and_windows_lines(folder: Folder) -> None:
+def test_a_byte_order_mark_and_windows_lines(folder: ConfigDir) -> None:
     folder.write(b"\xef\xbb\xbf" + SMALLEST.replace("\n", "\r\n").encode())
 
     assert "web" in load("lb.toml", {}).config.listener
 
 
-def test_more_than_a_mebibyte(folder: Folder) -> None:
+def test_more_than_a_mebibyte(folder: ConfigDir) -> None:
     folder.write(SMALLEST + "#" * (1024 * 1024 - len(SMALLEST)))
     load("lb.toml", {})
     folder.write(SMALLEST + "#" * (1024 * 1024 - len(SMALLEST) + 1))
@@ -257,7 +257,7 @@ def test_more_than_a_mebibyte(folder: Folder) -> None:
     assert "larger than 1 MiB" in only(folder, "lb.toml")
 
 
-def test_more_than_a_mebibyte_together(folder: Folder) -> None:
+def test_more_than_a_mebibyte_together(folder: ConfigDir) -> None:
     folder.write('include = ["a.toml", "b.toml"]')
     folder.write("#" * 600_000, "a.toml")
     folder.write("#" * 600_000, "b.toml")
@@ -270,7 +270,7 @@ def test_more_than_a_mebibyte_together(folder: Folder) -> None:
 # --- Includes ---------------------------------------------------------------------------------
 
 
-def test_includes(folder: Folder) -> None:
+def test_includes(folder: ConfigDir) -> None:
     folder.write('include = ["conf.d/*.toml"]\n[node]\nshutdown_delay = "1s"\n', "etc/lb.toml")
     folder.write('include = "more/c.toml"\n[listener.web]\naddress = ":80"\n', "etc/conf.d/b.toml")
     folder.write("[upstream.a]\n", "etc/conf.d/a.toml")
@@ -284,7 +284,7 @@ def test_includes(folder: Folder) -> None:
     assert loaded.files == tuple(str(folder.path / "etc" / name) for name in names)
 
 
-def test_a_pattern_may_match_nothing(folder: Folder) -> None:
+def test_a_pattern_may_match_nothing(folder: ConfigDir) -> None:
     text = 'include = ["conf.d/*.toml"]\n' + SMALLEST
     loaded = folder.load(text)
 
@@ -306,7 +306,7 @@ def test_a_pattern_may_match_nothing(folder: Folder) -> None:
     ],
 )
 def test_include_pattern_matches_a_draft_under_its_final_name(
-    folder: Folder, pattern: str, name: str, finds: bool
+    folder: ConfigDir, pattern: str, name: str, finds: bool
 ) -> None:
     folder.write("", "real/conf.d/old.toml")
     (folder.path / "link").symlink_to("real")
@@ -315,7 +315,7 @@ def test_include_pattern_matches_a_draft_under_its_final_name(
     folder.write("serial = 7", "part.toml")
 
     for way in ("real", "link"):
-        draft = Draft(f"{way}/conf.d/{name}", "part.toml")
+        draft = CandidateFile(f"{way}/conf.d/{name}", "part.toml")
         if finds:
             assert load("real/lb.toml", {}, draft=draft).config.serial == 7
         else:
@@ -323,7 +323,7 @@ def test_include_pattern_matches_a_draft_under_its_final_name(
                 load("real/lb.toml", {}, draft=draft)
 
 
-def test_errors_name_the_included_file(folder: Folder) -> None:
+def test_errors_name_the_included_file(folder: ConfigDir) -> None:
     folder.write("# one\n[upstream.b]\nbalanse = 'hash'\n", "d/b.toml")
 
     assert [str(each).split("\n")[0] for each in folder.errors('include = ["d/*"]\nx = 1')] == [
@@ -332,7 +332,7 @@ def test_errors_name_the_included_file(folder: Folder) -> None:
     ]
 
 
-def test_a_table_in_two_files(folder: Folder) -> None:
+def test_a_table_in_two_files(folder: ConfigDir) -> None:
     folder.write("[upstream.a]\n[upstream.b]\n[node]\n", "one.toml")
     problems = folder.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
 
@@ -354,7 +354,7 @@ def test_a_table_in_two_files(folder: Folder) -> None:
         ('["", 5]', '1:12 "" is not a file name or glob pattern'),
     ],
 )
-def test_bad_includes(folder: Folder, include: str, message: str) -> None:
+def test_bad_includes(folder: ConfigDir, include: str, message: str) -> None:
     folder.write('\ninclude = "lb.toml"', "b.toml")
     folder.write("", "c.toml")
     os.symlink("c.toml", "d.toml")
@@ -362,7 +362,7 @@ def test_bad_includes(folder: Folder, include: str, message: str) -> None:
     assert message in folder.messages(f"include = {include}\n")
 
 
-def test_the_digest_is_over_all_files(folder: Folder) -> None:
+def test_the_digest_is_over_all_files(folder: ConfigDir) -> None:
     folder.write("# one", "a.toml")
     text = 'include = "a.toml"\n' + SMALLEST
     before = folder.load(text).digest
@@ -375,7 +375,7 @@ def test_the_digest_is_over_all_files(folder: Folder) -> None:
 # --- The environment --------------------------------------------------------------------------
 
 
-def test_variables(folder: Folder) -> None:
+def test_variables(folder: ConfigDir) -> None:
     environ = {"PORT": "8080", "HOST": "10.0.0.1", "EMPTY": "", "COUNT": "3"}
     loaded = folder.load(
         """
@@ -414,7 +414,7 @@ def test_variables(folder: Folder) -> None:
         ("${BAD}", "2:12 environment variable BAD is not valid UTF-8"),
     ],
 )
-def test_invalid_variable_references(folder: Folder, written: str, message: str) -> None:
+def test_invalid_variable_references(folder: ConfigDir, written: str, message: str) -> None:
     text = f'[listener.web]\naddress = "{written}"\n'
 
     assert folder.messages(text, {"BAD": "\udcff"}) == [message]
@@ -423,7 +423,7 @@ def test_invalid_variable_references(folder: Folder, written: str, message: str)
 # --- Runtime environment ---
 
 
-def test_paths_are_relative_to_the_config_file(folder: Folder) -> None:
+def test_paths_are_relative_to_the_config_file(folder: ConfigDir) -> None:
     text = '[node]\ndata_dir = "d"\n[log]\noutput = "l"\n[access_log]\noutput = "/a"\n'
     folder.write(SMALLEST + text, "etc/lb.toml")
     config = load("etc/lb.toml", {"STATE_DIRECTORY": "/var/lib/lb"}).config
@@ -433,13 +433,13 @@ def test_paths_are_relative_to_the_config_file(folder: Folder) -> None:
     assert config.access_log.output == "/a"
 
 
-def test_the_state_directory_of_systemd(folder: Folder) -> None:
+def test_the_state_directory_of_systemd(folder: ConfigDir) -> None:
     config = folder.load(SMALLEST, {"STATE_DIRECTORY": "/var/lib/lb:/var/lib/other"}).config
 
     assert config.node.data_dir == "/var/lib/lb"
 
 
-def test_config_file_lookup_order(folder: Folder) -> None:
+def test_config_file_lookup_order(folder: ConfigDir) -> None:
     missing = not Path("/etc/lb/lb.toml").exists()
     assert find_config("given", {"LB_CONFIG": "named"}) == "given"
     assert find_config(None, {"LB_CONFIG": "named"}) == "named"
@@ -451,7 +451,7 @@ def test_config_file_lookup_order(folder: Folder) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_config_placed_by_another_user_is_not_used(folder: Folder) -> None:
+def test_config_placed_by_another_user_is_not_used(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     os.chown("lb.toml", 4711, 4711)
     assert find_config(None, {}) == "lb.toml", "as in a container, where it is a volume's"
@@ -461,7 +461,7 @@ def test_config_placed_by_another_user_is_not_used(folder: Folder) -> None:
     assert find_config("lb.toml", {}) == "lb.toml"
 
 
-def test_a_config_survives_json(folder: Folder) -> None:
+def test_a_config_survives_json(folder: ConfigDir) -> None:
     config = folder.load(
         SMALLEST
         + """
@@ -481,7 +481,7 @@ def test_a_config_survives_json(folder: Folder) -> None:
     assert Config.model_validate_json(config.model_dump_json()) == config
 
 
-def test_single_path_route_is_serialized_for_older_versions(folder: Folder) -> None:
+def test_single_path_route_is_serialized_for_older_versions(folder: ConfigDir) -> None:
     text = '[upstream.app]\nbackends = []\n[route.a]\nupstream = "app"\npath = '
 
     def path(said: str) -> object:
@@ -492,7 +492,7 @@ def test_single_path_route_is_serialized_for_older_versions(folder: Folder) -> N
     assert path('["/a/", "/b/"]') == ["/a/", "/b/"]
 
 
-def test_long_string_is_scanned_quickly(folder: Folder) -> None:
+def test_long_string_is_scanned_quickly(folder: ConfigDir) -> None:
     """Quoted JSON has a quote every few characters, and each could start a long key."""
     text = (
         SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'

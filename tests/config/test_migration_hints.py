@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from config.harness import Folder
+from config.harness import ConfigDir
 from lb.balance import POLICIES
-from lb.config.migration_hints import BALANCE, KEYS, TABLES
+from lb.config.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE_EXAMPLES
 from lb.config.schema import Config, Section
-from lb.config.section import keys_of, section_in
+from lb.config.section import config_keys, find_section_type
 
 LISTENER = '[listener.web]\naddress = ":80"\n'
 
@@ -19,7 +19,7 @@ LISTENER = '[listener.web]\naddress = ":80"\n'
 def sections(section: type[Section]) -> Iterator[type[Section]]:
     yield section
     for field in section.model_fields.values():
-        inner = section_in(field.annotation)
+        inner = find_section_type(field.annotation)
         if inner is not None:
             yield from sections(inner)
 
@@ -62,7 +62,7 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         (f'{LISTENER}[upstream.app]\nbalance = "least_tme"', 'did you mean "least_requests"?'),
     ],
 )
-def test_setting_from_another_proxy_gets_a_hint(folder: Folder, text: str, hint: str) -> None:
+def test_setting_from_another_proxy_gets_a_hint(folder: ConfigDir, text: str, hint: str) -> None:
     assert any(hint in problem.hint for problem in folder.errors(text))
 
 
@@ -77,7 +77,7 @@ def test_setting_from_another_proxy_gets_a_hint(folder: Folder, text: str, hint:
         ("http://10.0.0.4:81", "10.0.0.4:81"),
     ],
 )
-def test_a_hint_keeps_the_scheme_and_is_right(folder: Folder, address: str, hint: str) -> None:
+def test_a_hint_keeps_the_scheme_and_is_right(folder: ConfigDir, address: str, hint: str) -> None:
     [problem] = folder.errors(f'{LISTENER}[upstream.app]\nbackends = "{address}"')
 
     assert problem.hint.partition(";")[0] == f'write "{hint}"'
@@ -86,15 +86,17 @@ def test_a_hint_keeps_the_scheme_and_is_right(folder: Folder, address: str, hint
 
 def test_no_hint_is_for_a_valid_key() -> None:
     """A hint for a valid key, or for a section that does not exist, would never be shown."""
-    keys: dict[str, Any] = {each.noun: keys_of(each) for each in sections(Config)}
+    keys: dict[str, Any] = {each.noun: config_keys(each) for each in sections(Config)}
 
-    assert KEYS.keys() | TABLES.keys() <= keys.keys()
-    assert [(noun, key) for noun, row in KEYS.items() for key in row if key in keys[noun]] == []
-    assert not BALANCE.keys() & set(POLICIES)
+    assert KEY_HINTS.keys() | TABLE_EXAMPLES.keys() <= keys.keys()
+    assert [
+        (noun, key) for noun, row in KEY_HINTS.items() for key in row if key in keys[noun]
+    ] == []
+    assert not BALANCE_HINTS.keys() & set(POLICIES)
 
 
 @pytest.mark.parametrize("location", ["/new", "https://a.example/?$filter=x&y=$top", "/a$b"])
-def test_location_is_sent_verbatim(folder: Folder, location: str) -> None:
+def test_location_is_sent_verbatim(folder: ConfigDir, location: str) -> None:
     text = f'{LISTENER}[route.a]\nrespond = {{ status = 308, location = "{location}" }}'
 
     answer = folder.load(text).config.route["a"].respond

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from config.harness import Folder
+from config.harness import ConfigDir
 
 NAMED = {
     "include": 'include = "{file}"',
@@ -50,7 +50,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("key", NAMED)
-def test_path_to_an_unusable_file_is_reported(folder: Folder, key: str, kind: str) -> None:
+def test_path_to_an_unusable_file_is_reported(folder: ConfigDir, key: str, kind: str) -> None:
     if (key, kind) == ("plugins.dirs", "folder"):
         pytest.skip("this path may be a directory")
     file = folder.path / "odd"

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from config.harness import SMALLEST, Folder
-from lb.ipc.build_id import BUILD
+from config.harness import SMALLEST, ConfigDir
+from lb.ipc.build_id import BUILD_ID
 
 ROOT = Path(__file__).resolve().parents[2]
 PLUGIN = """
@@ -51,23 +51,23 @@ def parser() -> Iterator[Ask]:
 
 
 @pytest.fixture
-def ask(parser: Ask, folder: Folder) -> Ask:
+def ask(parser: Ask, folder: ConfigDir) -> Ask:
     return lambda name: parser(str(folder.path / name))
 
 
-def test_good_and_bad_files_one_after_another(folder: Folder, ask: Ask) -> None:
+def test_good_and_bad_files_one_after_another(folder: ConfigDir, ask: Ask) -> None:
     folder.write(SMALLEST)
     folder.write("[upstream.a]\nx = 1\n", "bad.toml")
 
     good, bad, again = ask("lb.toml"), ask("bad.toml"), ask("lb.toml")
 
     assert good == again
-    assert good["build"] == bad["build"] == BUILD
+    assert good["build"] == bad["build"] == BUILD_ID
     assert "panic_threshold" not in good["config"]["upstream"]["app"]  # Default values are omitted.
     assert bad["errors"][0]["line"] == 2
 
 
-def test_a_path_may_have_any_name(folder: Folder, ask: Ask) -> None:
+def test_a_path_may_have_any_name(folder: ConfigDir, ask: Ask) -> None:
     folder.write(SMALLEST, "a\nb ü.toml")
     assert ask("a\nb ü.toml")["files"] == [str(folder.path / "a\nb ü.toml")]
 
@@ -81,23 +81,23 @@ def test_a_path_may_have_any_name(folder: Folder, ask: Ask) -> None:
     ],
 )
 def test_plugin_that_exits_affects_only_its_parser_process(
-    folder: Folder, ask: Ask, what: str, died: str
+    folder: ConfigDir, ask: Ask, what: str, died: str
 ) -> None:
     write_plugin(folder, what)
     folder.write(USES_IT)
     folder.write(SMALLEST, "other.toml")
 
-    assert ask("lb.toml") == {"build": BUILD, "died": died}
+    assert ask("lb.toml") == {"build": BUILD_ID, "died": died}
     assert "config" in ask("other.toml")
 
 
-def test_plugin_output_does_not_corrupt_the_result(folder: Folder, ask: Ask) -> None:
+def test_plugin_output_does_not_corrupt_the_result(folder: ConfigDir, ask: Ask) -> None:
     write_plugin(folder, "print('hello')")
     folder.write(USES_IT)
     assert "config" in ask("lb.toml")
 
 
-def test_plugin_code_is_reread_each_time(folder: Folder, ask: Ask) -> None:
+def test_plugin_code_is_reread_each_time(folder: ConfigDir, ask: Ask) -> None:
     folder.write(USES_IT)
     write_plugin(folder, "import sys; sys.left_behind = 1")
     assert "config" in ask("lb.toml")
@@ -107,6 +107,6 @@ def test_plugin_code_is_reread_each_time(folder: Folder, ask: Ask) -> None:
     assert "changed" in ask("lb.toml")["text"]
 
 
-def write_plugin(folder: Folder, what: str) -> None:
+def write_plugin(folder: ConfigDir, what: str) -> None:
     (folder.path / "plugins").mkdir(exist_ok=True)
     folder.write(PLUGIN.format(what=what), "plugins/greeter.py")

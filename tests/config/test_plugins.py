@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from config.harness import SMALLEST, Folder
-from lb.config.doc import show
-from lb.config.load import Loaded
-from lb.config.secrets import MARKED
-from lb.control.parser_process import loaded_from_plain, loaded_to_plain
+from config.harness import SMALLEST, ConfigDir
+from lb.config.doc import render_config
+from lb.config.load import LoadedConfig
+from lb.config.secrets import DUMP_DIGESTS
+from lb.control.parser_process import loaded_from_dict, loaded_to_dict
 
 SECRETS = ("first secret of all", "second secret of all", "third secret of all")
 USES = f"""
@@ -26,15 +26,15 @@ backends = ["127.0.0.1:2"]
 
 
 @pytest.fixture
-def loaded(folder: Folder) -> Loaded:
+def loaded(folder: ConfigDir) -> LoadedConfig:
     return folder.load(USES)
 
 
-def test_secrets_and_code_are_never_displayed(loaded: Loaded) -> None:
+def test_secrets_and_code_are_never_displayed(loaded: LoadedConfig) -> None:
     shown = [
-        show(loaded.config),
+        render_config(loaded.config),
         loaded.config.model_dump_json(),
-        json.dumps(loaded.config.model_dump(mode="json", context=MARKED)),
+        json.dumps(loaded.config.model_dump(mode="json", context=DUMP_DIGESTS)),
     ]
     for text in shown:
         assert not [secret for secret in SECRETS if secret in text]
@@ -42,28 +42,28 @@ def test_secrets_and_code_are_never_displayed(loaded: Loaded) -> None:
         assert '"*' not in text.replace('"***', "")
 
 
-def test_comparison_detects_changed_secrets(loaded: Loaded) -> None:
-    marked = loaded.config.model_dump(mode="json", context=MARKED)
+def test_comparison_detects_changed_secrets(loaded: LoadedConfig) -> None:
+    marked = loaded.config.model_dump(mode="json", context=DUMP_DIGESTS)
     one, two = marked["plugins"]["use"][0]["secret"]
     assert one != two
     assert set(marked["plugins"]["code"]) == {"sticky", "request_id"}
 
 
-def test_plugins_survive_serialization_between_processes(loaded: Loaded) -> None:
-    again = loaded_from_plain(json.loads(json.dumps(loaded_to_plain(loaded))))
+def test_plugins_survive_serialization_between_processes(loaded: LoadedConfig) -> None:
+    again = loaded_from_dict(json.loads(json.dumps(loaded_to_dict(loaded))))
     assert again.config == loaded.config
     assert again.config.plugins.use[0].values == loaded.config.plugins.use[0].values
     assert "class Sticky" in again.config.plugins.code["sticky"]["source"]
 
 
-def test_internal_keys_cannot_be_set_in_a_config(folder: Folder) -> None:
+def test_internal_keys_cannot_be_set_in_a_config(folder: ConfigDir) -> None:
     (problem,) = folder.errors(
         USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]')
     )
     assert problem.message == '"*values" is not a valid key'
 
 
-def test_plugin_startup_warnings_are_reported_during_validation(folder: Folder) -> None:
+def test_plugin_startup_warnings_are_reported_during_validation(folder: ConfigDir) -> None:
     hash_ = "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/"  # The default format of `htpasswd`.
     folder.write(f"alice:{hash_}\n", "users")
     use = f'plugins = [{{ use = "basic_auth", file = "{folder.path}/users" }}]'
@@ -74,7 +74,7 @@ def test_plugin_startup_warnings_are_reported_during_validation(folder: Folder) 
     assert warning.startswith("listener.web: basic_auth: 1 of 1 password hashes use $apr1$")
 
 
-def test_config_differs_when_the_code_of_a_used_plugin_changes(folder: Folder) -> None:
+def test_config_differs_when_the_code_of_a_used_plugin_changes(folder: ConfigDir) -> None:
     (folder.path / "own").mkdir()
     plugin = "from lb.plugin import Plugin\n\n\nclass P(Plugin[None]):\n    name = '{}'\n"
     text = "[plugins]\ndirs = ['own']\nuse = ['mine']\n" + SMALLEST

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from config.harness import Folder
+from config.harness import ConfigDir
 from lb.config.diff import diff
-from lb.config.doc import show
+from lb.config.doc import render_config
 from lb.config.load import load
-from lb.config.redact import blanked, unmasked
-from lb.config.secrets import revealed
+from lb.config.redact import mask_values, quotable_value
+from lb.config.secrets import reveal
 
 MARK = "do-not-show-this-0123"
 
@@ -42,7 +42,7 @@ MARK = "do-not-show-this-0123"
     ],
 )
 def test_keys_are_kept_and_values_are_masked(text: str, shown: str) -> None:
-    assert blanked(text) == shown
+    assert mask_values(text) == shown
 
 
 OIDC = f'use = "oidc", issuer = "https://a.example", client_id = "x", cookie_secret = "{"x" * 32}"'
@@ -70,7 +70,7 @@ LINES = {
 
 
 @pytest.mark.parametrize("line", LINES.values(), ids=LINES)
-def test_no_error_shows_a_secret(folder: Folder, line: str) -> None:
+def test_no_error_shows_a_secret(folder: ConfigDir, line: str) -> None:
     text = f'[upstream.app]\nbackends = []\n[listener.web]\naddress = ":1"\nplugins = {line}\n'
     said = "\n".join(map(str, folder.errors(text)))
 
@@ -79,7 +79,7 @@ def test_no_error_shows_a_secret(folder: Folder, line: str) -> None:
         assert piece not in said
 
 
-def test_mistake_is_shown_without_any_secret(folder: Folder) -> None:
+def test_mistake_is_shown_without_any_secret(folder: ConfigDir) -> None:
     (problem,) = folder.errors('[listener.web]\naddress = "8080"\ntls_min = "1.3"\n[upstream.a]\n')
 
     assert problem.source_line == 'address = "8080"'
@@ -104,7 +104,7 @@ def test_mistake_is_shown_without_any_secret(folder: Folder) -> None:
         ("upstream.b", 'health = { host = "<secret>", port = 1 } <secret>'),
     ],
 )
-def test_only_possible_secrets_are_masked(folder: Folder, table: str, line: str) -> None:
+def test_only_possible_secrets_are_masked(folder: ConfigDir, table: str, line: str) -> None:
     target = 'upstream = "app"' if table == "route.a" and "respond" not in line else ""
     text = f"[{table}]\n{line.replace('<secret>', MARK)}\n{target}\n[upstream.app]\n"
     quoted = {each.source_line for each in folder.errors(text) if each.line == 2}
@@ -116,7 +116,7 @@ def test_only_possible_secrets_are_masked(folder: Folder, table: str, line: str)
     "url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"]
 )
 def test_unusual_credentials_stay_masked(url: str) -> None:
-    assert unmasked(("acme", "directory"), f'"{url.format(MARK)}"') is None
+    assert quotable_value(("acme", "directory"), f'"{url.format(MARK)}"') is None
 
 
 def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:
     file.write_text(written(f"{MARK}-2"))
     other = load(str(file), {}).config
 
-    text = show(one)
+    text = render_config(one)
     assert MARK not in text
     assert "https://a:***@b.example/" in text
     assert "seen" in text
@@ -168,11 +168,11 @@ def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
         for said in (f"{each}", "%s %r" % (each, each), str(each), repr([each])):  # noqa: UP031
             assert MARK not in said
             assert "sha256" not in said
-    assert revealed(config.acme.secret) == MARK
+    assert reveal(config.acme.secret) == MARK
     assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
 
 
-def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: Folder) -> None:
+def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: ConfigDir) -> None:
     own = f'[admin]\ntokens = {{ name = "a", token_file = "{MARK}", role = "admin" }}\n'
     (problem,) = folder.errors(
         f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n'

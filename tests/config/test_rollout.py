@@ -6,9 +6,15 @@ import tomllib
 
 import pytest
 
-from config.harness import SMALLEST, Folder
-from lb.config.load import ConfigErrors, Loaded, load
-from lb.config.rollout import Rolled, digest_of, joined, kept_in, without_own
+from config.harness import SMALLEST, ConfigDir
+from lb.config.load import ConfigErrors, LoadedConfig, load
+from lb.config.rollout import (
+    StoredRollout,
+    inline_includes,
+    read_stored_rollout,
+    shared_digest,
+    strip_local_sections,
+)
 
 OWN_FILE = """
 [node]
@@ -32,15 +38,15 @@ PLAIN = ROLLED.replace('tls = { cert = "web.pem", key = "web.key" }', "")
 ENVIRON = {"WHERE": "127.0.0.1"}
 
 
-def rolled(text: str, instead_of: str = "") -> Rolled:
-    return Rolled(17, "new.toml", text, instead_of)
+def rolled(text: str, instead_of: str = "") -> StoredRollout:
+    return StoredRollout(17, "new.toml", text, instead_of)
 
 
-def read(folder: Folder, text: str, instead_of: str = "") -> Loaded:
+def read(folder: ConfigDir, text: str, instead_of: str = "") -> LoadedConfig:
     return load("lb.toml", ENVIRON, rolled_out=lambda _: rolled(text, instead_of))
 
 
-def test_rollout_replaces_all_but_instance_specific_settings(folder: Folder) -> None:
+def test_rollout_replaces_all_but_instance_specific_settings(folder: ConfigDir) -> None:
     folder.write(OWN_FILE)
     loaded = read(folder, PLAIN)
     config = loaded.config
@@ -53,14 +59,14 @@ def test_rollout_replaces_all_but_instance_specific_settings(folder: Folder) -> 
     assert loaded.files == (str(folder.path / "lb.toml"),)
 
 
-def test_errors_name_the_file_that_was_rolled_out(folder: Folder) -> None:
+def test_errors_name_the_file_that_was_rolled_out(folder: ConfigDir) -> None:
     folder.write(OWN_FILE)
     with pytest.raises(ConfigErrors) as raised:
         read(folder, ROLLED)
     assert f"new.toml:4:16: error: {folder.path}/web.pem: no such file" in str(raised.value)
 
 
-def test_a_rollout_is_one_file(folder: Folder) -> None:
+def test_a_rollout_is_one_file(folder: ConfigDir) -> None:
     folder.write(OWN_FILE)
     with pytest.raises(ConfigErrors, match="a rollout must be a single file"):
         read(folder, 'include = ["x.toml"]\n' + PLAIN)
@@ -76,7 +82,7 @@ def test_a_rollout_is_one_file(folder: Folder) -> None:
     ],
 )
 def test_local_changes_outside_instance_settings_are_detected(
-    folder: Folder, edit: str, strays: bool
+    folder: ConfigDir, edit: str, strays: bool
 ) -> None:
     folder.write(OWN_FILE)
     before = read(folder, PLAIN).rollout
@@ -87,25 +93,25 @@ def test_local_changes_outside_instance_settings_are_detected(
     assert after.strays == strays
 
 
-def test_file_that_matches_the_rollout_has_not_diverged(folder: Folder) -> None:
+def test_file_that_matches_the_rollout_has_not_diverged(folder: ConfigDir) -> None:
     folder.write(PLAIN + '[node]\nname = "a"')
     after = read(folder, PLAIN, instead_of="the previous contents").rollout
     assert after is not None
     assert not after.strays
 
 
-def test_stored_rollout_file(folder: Folder) -> None:
+def test_stored_rollout_file(folder: ConfigDir) -> None:
     kept = rolled(ROLLED, "0123")
     folder.write(OWN_FILE)
-    assert kept_in(str(folder.path)) is None
+    assert read_stored_rollout(str(folder.path)) is None
     (folder.path / "rollout.toml").write_bytes(kept.to_bytes())
-    assert kept_in(str(folder.path)) == kept
+    assert read_stored_rollout(str(folder.path)) == kept
     assert "${WHERE}" in (folder.path / "rollout.toml").read_text()
     (folder.path / "rollout.toml").write_text(ROLLED)
-    assert kept_in(str(folder.path)) is None, "that was not us"
+    assert read_stored_rollout(str(folder.path)) is None, "that was not us"
 
 
-def test_stored_rollout_is_read_from_the_data_directory(folder: Folder) -> None:
+def test_stored_rollout_is_read_from_the_data_directory(folder: ConfigDir) -> None:
     asked: list[str] = []
     for written, environ in (
         ('data_dir = "here"', {}),
@@ -132,37 +138,37 @@ def test_stored_rollout_is_read_from_the_data_directory(folder: Folder) -> None:
     ],
 )
 def test_instance_specific_settings_are_omitted(text: str, left: str, own: list[str]) -> None:
-    assert without_own(text) == (left, own)
+    assert strip_local_sections(text) == (left, own)
 
 
-def test_file_and_its_includes_are_merged_into_one_text(folder: Folder) -> None:
+def test_file_and_its_includes_are_merged_into_one_text(folder: ConfigDir) -> None:
     (folder.path / "conf.d").mkdir()
     folder.write(
         'serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n'
     )
     folder.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
     folder.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
-    text = joined("lb.toml")
+    text = inline_includes("lb.toml")
     assert text.startswith('serial = 2\n\n\n[listener.web]\naddress = ":1"\n\n# From conf.d/a.toml')
     assert list(tomllib.loads(text)["upstream"]) == ["a", "b"]
     folder.write("serial = 3\n[upstream.b]", "conf.d/b.toml")
     with pytest.raises(ValueError, match=r"b\.toml has keys before its first"):
-        joined("lb.toml")
+        inline_includes("lb.toml")
     folder.write('include = "lb.toml"')
     with pytest.raises(ValueError, match="includes itself"):
-        joined("lb.toml")
+        inline_includes("lb.toml")
     folder.write('include = "gone.toml"')
     with pytest.raises(FileNotFoundError):
-        joined("lb.toml")
+        inline_includes("lb.toml")
     for text in ("x = ", "include = 3"):  # Validation later gives a better error message.
         folder.write(text)
-        assert joined("lb.toml") == text
+        assert inline_includes("lb.toml") == text
 
 
 def test_which_settings_are_compared() -> None:
     one = {"upstream": {"a": 1}, "node": {"name": "x"}}
-    assert digest_of(one) == digest_of({"upstream": {"a": 1}, "log": {}})
-    assert digest_of(one) != digest_of({"upstream": {"a": 2}})
+    assert shared_digest(one) == shared_digest({"upstream": {"a": 1}, "log": {}})
+    assert shared_digest(one) != shared_digest({"upstream": {"a": 2}})
 
 
 # --- Information that a rollout must not expose ---
@@ -184,7 +190,7 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_rollout_cannot_expose_environment_variables(folder: Folder, use: str) -> None:
+def test_rollout_cannot_expose_environment_variables(folder: ConfigDir, use: str) -> None:
     """A user who may roll out could read them from a public listener or from the response."""
     folder.write("", "users")
     use = use.replace("FILE", str(folder.path / "users"))
@@ -202,7 +208,7 @@ def test_rollout_cannot_expose_environment_variables(folder: Folder, use: str) -
 
 @pytest.mark.parametrize("by", ["the file's mode", "a folder's"])
 @pytest.mark.parametrize("plugin", [False, True])
-def test_rollout_serves_only_world_readable_files(folder: Folder, by: str, plugin: bool) -> None:
+def test_rollout_serves_only_world_readable_files(folder: ConfigDir, by: str, plugin: bool) -> None:
     place = folder.path / "pages"
     place.mkdir()
     page = place / "page.html"

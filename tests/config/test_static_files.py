@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lb.config.load import ConfigErrors, load
-from lb.ipc.worker_config import plan
+from lb.ipc.worker_config import build_worker_config
 
 ROUTE = '[listener.web]\naddress = ":8080"\n[route.site]\nfiles = "site"\n'
 
@@ -21,7 +21,7 @@ def loaded(folder: Path, text: str):  # type: ignore[no-untyped-def]
 
 def test_state_and_output_files_are_private(tmp_path: Path) -> None:
     text = '[log]\noutput = "lb.log"\n[access_log]\noutput = "logs/access.log"\n' + ROUTE
-    found = plan(loaded(tmp_path, text).config, "a", "lb")
+    found = build_worker_config(loaded(tmp_path, text).config, "a", "lb")
     assert {"lb.toml", "lb.log", "logs/access.log"} <= {
         each.removeprefix(f"{tmp_path}/") for each in found.private
     }

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lb.config.toml_positions import PATH_PARTS_MAX, Position, Positions, ScanError, scan
+from lb.config.toml_positions import PATH_PARTS_MAX, Position, Positions, ScanError, scan_positions
 
 ROOT = Path(__file__).resolve().parents[2]
 Keys = tuple[str | int, ...]
@@ -64,11 +64,11 @@ def cut(text: str, place: Position) -> str:
 
 
 def check(text: str) -> Positions:
-    found = scan(text)
+    found = scan_positions(text)
     tree = tomllib.loads(text)
     wanted = dict(paths_of(tree))
     assert found.keys.keys() | found.values.keys() == wanted.keys()
-    assert found.repeats == []
+    assert found.duplicates == []
     for path, place in found.keys.items():
         if isinstance(path[-1], str):
             assert tomllib.loads(f"{cut(text, place)} = 0") == {path[-1]: 0}
@@ -197,7 +197,7 @@ def test_any_document(tree: dict[str, Any], draw: st.DataObject) -> None:
 def test_invalid_toml_does_not_crash_the_scanner(text: str) -> None:
     """The scanner is only used on valid TOML, or to locate duplicate keys."""
     with suppress(ScanError):
-        scan(text)
+        scan_positions(text)
 
 
 TOKENS = st.sampled_from(
@@ -228,11 +228,11 @@ def test_whatever_tomllib_accepts_is_read(text: str) -> None:
 )
 def test_nesting_depth_is_limited(text: str) -> None:
     with pytest.raises(ScanError, match=str(PATH_PARTS_MAX)):
-        scan(text)
+        scan_positions(text)
 
 
 def test_positions_are_one_based() -> None:
-    found = scan("\n  [listener.web]\naddress = [ 'ä', \"b\" ]")
+    found = scan_positions("\n  [listener.web]\naddress = [ 'ä', \"b\" ]")
 
     assert found.keys["listener", "web"] == Position(2, 13, 3)
     assert found.keys["listener", "web", "address"] == Position(3, 1, 7)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from config.harness import Folder
+from config.harness import ConfigDir
 from lb.config.diff import diff
 from lb.config.schema import Config
-from lb.config.secrets import REVEALED
+from lb.config.secrets import DUMP_PLAINTEXT
 
 SHARED = """
 [upstream_defaults]
@@ -23,7 +23,7 @@ upstream = "a"
 """
 
 
-def test_upstream_inherits_defaults_key_by_key(folder: Folder) -> None:
+def test_upstream_inherits_defaults_key_by_key(folder: ConfigDir) -> None:
     config = folder.load(SHARED).config
     a, b = config.upstream["a"], config.upstream["b"]
 
@@ -33,20 +33,20 @@ def test_upstream_inherits_defaults_key_by_key(folder: Folder) -> None:
     assert (b.balance, b.health.path, b.health.interval) == ("hash", "/healthz", 9)
 
 
-def test_defaults_survive_serialization(folder: Folder) -> None:
+def test_defaults_survive_serialization(folder: ConfigDir) -> None:
     config = folder.load(SHARED).config
 
-    assert Config.model_validate(config.model_dump(mode="json", context=REVEALED)) == config
+    assert Config.model_validate(config.model_dump(mode="json", context=DUMP_PLAINTEXT)) == config
 
 
-def test_changed_default_shows_in_the_affected_upstreams(folder: Folder) -> None:
+def test_changed_default_shows_in_the_affected_upstreams(folder: ConfigDir) -> None:
     before = folder.load(SHARED).config
     after = folder.load(SHARED.replace("least_requests", "random")).config
 
     assert diff(before, after).changed == ['upstream.a.balance "least_requests" -> "random"']
 
 
-def test_invalid_default_is_reported_once_at_its_location(folder: Folder) -> None:
+def test_invalid_default_is_reported_once_at_its_location(folder: ConfigDir) -> None:
     """The upstreams get no follow-on errors, and are not reported as missing."""
     text = SHARED.replace('"1s"', "1").replace("[upstream.a]", "wieght = 1\n[upstream.a]")
 
@@ -56,7 +56,7 @@ def test_invalid_default_is_reported_once_at_its_location(folder: Folder) -> Non
     ]
 
 
-def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: Folder) -> None:
+def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: ConfigDir) -> None:
     """Otherwise the upstream would be hard to find among hundreds."""
     text = SHARED.replace("[upstream.a]", 'tls.ca = "ca.pem"\n[upstream.a]\ntls.verify = false')
 
@@ -67,7 +67,7 @@ def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: Folde
     )
 
 
-def test_backends_cannot_be_a_default(folder: Folder) -> None:
+def test_backends_cannot_be_a_default(folder: ConfigDir) -> None:
     text = SHARED.replace("[upstream.a]", 'backends = "10.0.0.9:80"\n[upstream.a]')
 
     assert folder.messages(text) == ["5:12 backends cannot be set in [upstream_defaults]"]

@@ -25,20 +25,20 @@ from lb.config.value_types import (
     DnsServer,
     Duration,
     Flag,
-    Kind,
+    Integer,
     ListenAddress,
     LogFormat,
+    LogOutput,
     Name,
-    Output,
-    Share,
+    Percentage,
     Size,
     Text,
-    Whole,
-    Workers,
+    ValueType,
+    WorkerCount,
 )
 
-LEVEL = Choice(("info", "warning"), also=(("warn", "warning"),))
-OUTPUT = Output(options=("stdout", "off"))
+LEVEL = Choice(("info", "warning"), aliases=(("warn", "warning"),))
+OUTPUT = LogOutput(options=("stdout", "off"))
 KEY = RequestKey(("client_ip", "path"))
 
 
@@ -55,22 +55,22 @@ KEY = RequestKey(("client_ip", "path"))
         (Size(), "64KiB", 65536),
         (Size(), "1.5KiB", 1536),
         (Size(), "10MB", 10_000_000),
-        (Share(), "20%", 0.2),
-        (Share(), "0.07%", 0.0007),
-        (Share(), "100%", 1.0),
-        (Whole(0, 10), 10, 10),
-        (Whole(0, 10), "7", 7),
-        (Whole(0, 10), 7.0, 7),  # As Helm's `toToml` writes 7.
-        (Workers(8), "auto", "auto"),
-        (Workers(8), "3", 3),
-        (Workers(8), 3.0, 3),
+        (Percentage(), "20%", 0.2),
+        (Percentage(), "0.07%", 0.0007),
+        (Percentage(), "100%", 1.0),
+        (Integer(0, 10), 10, 10),
+        (Integer(0, 10), "7", 7),
+        (Integer(0, 10), 7.0, 7),  # As Helm's `toToml` writes 7.
+        (WorkerCount(8), "auto", "auto"),
+        (WorkerCount(8), "3", 3),
+        (WorkerCount(8), 3.0, 3),
         (Flag(), True, True),
         (Flag(), "false", False),
         (LEVEL, "warn", "warning"),
         (Name(), "api.v1_x-2", "api.v1_x-2"),
         (Text(), "ä b", "ä b"),
-        (Text(empty=True), "", ""),
-        (Text(lines=True), "a\nb", "a\nb"),
+        (Text(allow_empty=True), "", ""),
+        (Text(multiline=True), "a\nb", "a\nb"),
         (OUTPUT, "off", "off"),
         (OUTPUT, "./stderr", "./stderr"),
         (LogFormat(), "{client} {status}", "{client} {status}"),
@@ -100,9 +100,9 @@ KEY = RequestKey(("client_ip", "path"))
         (BackendHost(), "app.internal:8080", "app.internal:8080"),
     ],
 )
-def test_valid_values_are_accepted(kind: Kind, written: Any, value: Any) -> None:
-    assert kind.read(written) == value
-    assert kind.read(kind.write(value)) == value
+def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) -> None:
+    assert kind.parse(written) == value
+    assert kind.parse(kind.serialize(value)) == value
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,12 @@ def test_valid_values_are_accepted(kind: Kind, written: Any, value: Any) -> None
         (Duration(), "5parsecs", '"5parsecs" is not a duration', 'for example "2s"'),
         (Duration(), "500d", '"500d" is too long', "the maximum is 366d"),
         (Duration(), True, "true is not a string", ""),
-        (Duration(zero=False), "0s", "this duration must be greater than zero", 'for example "2s"'),
+        (
+            Duration(allow_zero=False),
+            "0s",
+            "this duration must be greater than zero",
+            'for example "2s"',
+        ),
         (Size(), 65536, "65536 has no unit", 'write "64KiB"'),
         (Size(), "64k", '"64k" is not a size', 'write "64KiB"'),
         (Size(), "10 mb", '"10 mb" is not a size', 'write "10MiB"'),
@@ -125,23 +130,23 @@ def test_valid_values_are_accepted(kind: Kind, written: Any, value: Any) -> None
         (Size(), "big", '"big" is not a size', 'for example "64KiB"'),
         (Size(), "0.5B", '"0.5B" is not a whole number of bytes', ""),
         (Size(1024, 2048), "1MiB", '"1MiB" is out of range', "it must be between 1KiB and 2KiB"),
-        (Share(), 0.2, "0.2 has no unit", 'write "20%"'),
-        (Share(), 20, "20 has no unit", 'write "20%"'),
-        (Share(), "20", '"20" is not a percentage', 'for example "20%"'),
-        (Share(), "120%", '"120%" is out of range', 'it must be between "0%" and "100%"'),
-        (Whole(1, 9), 0, "0 is out of range", "it must be between 1 and 9"),
-        (Whole(1, 9), 1.5, "1.5 is not an integer", ""),
-        (Whole(1, 9), float("inf"), "inf is not an integer", ""),
-        (Whole(1, 9), True, "true is not an integer", ""),
-        (Whole(1, 9), "1x", '"1x" is not an integer', ""),
+        (Percentage(), 0.2, "0.2 has no unit", 'write "20%"'),
+        (Percentage(), 20, "20 has no unit", 'write "20%"'),
+        (Percentage(), "20", '"20" is not a percentage', 'for example "20%"'),
+        (Percentage(), "120%", '"120%" is out of range', 'it must be between "0%" and "100%"'),
+        (Integer(1, 9), 0, "0 is out of range", "it must be between 1 and 9"),
+        (Integer(1, 9), 1.5, "1.5 is not an integer", ""),
+        (Integer(1, 9), float("inf"), "inf is not an integer", ""),
+        (Integer(1, 9), True, "true is not an integer", ""),
+        (Integer(1, 9), "1x", '"1x" is not an integer', ""),
         (
-            Whole(1, 9),
+            Integer(1, 9),
             "9" * 5000,
             "99999999999999999999 is out of range",
             "it must be between 1 and 9",
         ),
-        (Workers(8), "many", '"many" is neither "auto" nor a number', ""),
-        (Workers(8), 0, "0 is out of range", "it must be between 1 and 8"),
+        (WorkerCount(8), "many", '"many" is neither "auto" nor a number', ""),
+        (WorkerCount(8), 0, "0 is out of range", "it must be between 1 and 8"),
         (Flag(), "yes", '"yes" is not true or false', ""),
         (Flag(), 1, "1 is not true or false", ""),
         (LEVEL, "inof", '"inof" is not one of info, warning', 'did you mean "info"?'),
@@ -250,10 +255,10 @@ def test_valid_values_are_accepted(kind: Kind, written: Any, value: Any) -> None
     ],
 )
 def test_invalid_values_are_rejected(
-    kind: Kind, written: Any, message: str | None, hint: str | None
+    kind: ValueType, written: Any, message: str | None, hint: str | None
 ) -> None:
     with pytest.raises(PydanticCustomError) as raised:
-        kind.judged(written)
+        kind.validate(written)
     context = raised.value.context or {}
     assert message is None or context["message"] == message
     assert hint is None or context["hint"].startswith(hint)
@@ -263,26 +268,42 @@ def test_invalid_values_are_rejected(
 def test_durations_round_trip(milliseconds: int) -> None:
     seconds = milliseconds / 1000
 
-    assert Duration().read(Duration().write(seconds)) == seconds
+    assert Duration().parse(Duration().serialize(seconds)) == seconds
 
 
 @given(st.integers(0, 1 << 50))
 def test_sizes_round_trip(size: int) -> None:
-    assert Size().read(Size().write(size)) == size
+    assert Size().parse(Size().serialize(size)) == size
 
 
 @given(st.integers(0, 10_000_000))
 def test_percentages_round_trip(part: int) -> None:
     share = part / 10_000_000
 
-    assert Share().read(Share().write(share)) == share
+    assert Percentage().parse(Percentage().serialize(share)) == share
 
 
 @given(st.one_of(st.text(max_size=30), st.integers(), st.floats(), st.none(), st.binary()))
 def test_only_validation_errors_are_raised(value: object) -> None:
-    kinds = [Duration(), Size(), Share(), Name(), ListenAddress(), BackendAddress(), Statuses()]
-    for kind in [*kinds, HostPattern(), KEY, PathPattern(), Method(), Whole(0, 9), Workers(8)]:
+    kinds = [
+        Duration(),
+        Size(),
+        Percentage(),
+        Name(),
+        ListenAddress(),
+        BackendAddress(),
+        Statuses(),
+    ]
+    for kind in [
+        *kinds,
+        HostPattern(),
+        KEY,
+        PathPattern(),
+        Method(),
+        Integer(0, 9),
+        WorkerCount(8),
+    ]:
         try:
-            kind.read(value)
+            kind.parse(value)
         except PydanticCustomError as error:
             assert error.type == "accord"  # noqa: PT017 - both ways are right, nothing else is.

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from config.harness import Folder
+from config.harness import ConfigDir
 
 FILE = {
     "listener.web.address": '":8080"',
@@ -111,7 +111,7 @@ def file_with(key: str, value: str) -> str:
         (TRUSTED, '["::ffff:10.0.0.7/120"]', '"10.0.0.0/24"'),
     ],
 )
-def test_suggested_replacement_is_valid(folder: Folder, key: str, slip: str, meant: str) -> None:
+def test_suggested_replacement_is_valid(folder: ConfigDir, key: str, slip: str, meant: str) -> None:
     [problem] = folder.errors(file_with(key, slip))
 
     advice = re.match(r'write (\[.*?\]|"(?:[^"\\]|\\.)*")', problem.hint)

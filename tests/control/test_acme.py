@@ -17,21 +17,21 @@ from requests import Response
 from cluster.test_raft_replica import until
 from e2e.harness import PATIENCE
 from lb.admin.middleware import wall_time
-from lb.cluster.member import Group
-from lb.config.certificates import Pair
+from lb.cluster.member import ClusterMember
+from lb.config.certificates import CertKeyPair
 from lb.config.schema import Config
-from lb.control.acme.account import Account, account_of
-from lb.control.acme.order import in_words
+from lb.control.acme.account import AcmeAccount, acme_account_for
+from lb.control.acme.order import format_error
 from lb.control.acme.renewal import (
-    Acme,
-    Failure,
-    RefusedByAuthorityError,
+    AcmeManager,
+    CaRefusedError,
+    OrderFailure,
     TransientError,
-    is_due,
-    most_urgent,
+    most_urgent_hostname,
+    needs_renewal,
 )
 from lb.control.certificates import CertificateStore
-from lb.registry import Asker, By, Code, Lock, Outcome, Refusal, Reply, TakeLock
+from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
 
 NOW, DAY = 1_764_000_000.0, 86_400.0
 SECRET = "a-secret-of-the-tests-0123456789"
@@ -42,9 +42,9 @@ def ordered(folder: Path) -> dict[str, object]:
     return {"acme": ["a.example"], "*folder": str(folder)}
 
 
-def lasts(left: float, whole: float = 90.0) -> Pair:
+def lasts(left: float, whole: float = 90.0) -> CertKeyPair:
     """Return a certificate with the given number of days left."""
-    return Pair("", (), NOW - (whole - left) * DAY, NOW + left * DAY, b"")
+    return CertKeyPair("", (), NOW - (whole - left) * DAY, NOW + left * DAY, b"")
 
 
 @pytest.mark.parametrize(
@@ -59,33 +59,39 @@ def lasts(left: float, whole: float = 90.0) -> Pair:
         (lasts(1, whole=6), True),
     ],
 )
-def test_renewal_starts_with_a_third_of_the_lifetime_left(pair: Pair | None, due: bool) -> None:
-    assert is_due(pair, NOW) is due
+def test_renewal_starts_with_a_third_of_the_lifetime_left(
+    pair: CertKeyPair | None, due: bool
+) -> None:
+    assert needs_renewal(pair, NOW) is due
 
 
 def test_missing_certificates_come_first_then_the_earliest_expiry() -> None:
     pairs = {"new.example": lasts(90), "a.example": lasts(20), "b.example": lasts(10)}
-    assert most_urgent(pairs, {}, NOW) == "b.example"
-    assert most_urgent({**pairs, "none.example": None}, {}, NOW) == "none.example"
-    assert most_urgent({"new.example": lasts(90)}, {}, NOW) is None
+    assert most_urgent_hostname(pairs, {}, NOW) == "b.example"
+    assert most_urgent_hostname({**pairs, "none.example": None}, {}, NOW) == "none.example"
+    assert most_urgent_hostname({"new.example": lasts(90)}, {}, NOW) is None
 
 
 def test_failed_name_is_ordered_after_the_others() -> None:
     pairs = {"a.example": None, "b.example": lasts(10)}
-    failures = {"a.example": Failure("", 1, NOW - 59, "", refused=True)}
-    assert most_urgent(pairs, failures, NOW) == "b.example"
-    assert most_urgent({"a.example": None}, failures, NOW) == "a.example", "others may have it"
+    failures = {"a.example": OrderFailure("", 1, NOW - 59, "", refused=True)}
+    assert most_urgent_hostname(pairs, failures, NOW) == "b.example"
+    assert most_urgent_hostname({"a.example": None}, failures, NOW) == "a.example", (
+        "others may have it"
+    )
 
 
 def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
     """This holds even after a day, when all of them are due for a retry."""
     dead = {f"{number}.example": None for number in range(300)}
-    failures = {name: Failure("", 9, NOW - 2 * DAY, "", refused=True) for name in dead}
-    failures["0.example"] = Failure("", 1, NOW - 2 * DAY, "", refused=True)
+    failures = {name: OrderFailure("", 9, NOW - 2 * DAY, "", refused=True) for name in dead}
+    failures["0.example"] = OrderFailure("", 1, NOW - 2 * DAY, "", refused=True)
 
-    assert most_urgent({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
-    assert most_urgent({**dead, "new.example": None}, failures, NOW) == "new.example"
-    assert most_urgent(dead, failures, NOW) == "0.example", (
+    assert (
+        most_urgent_hostname({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
+    )
+    assert most_urgent_hostname({**dead, "new.example": None}, failures, NOW) == "new.example"
+    assert most_urgent_hostname(dead, failures, NOW) == "0.example", (
         "the name with the fewest failures is first"
     )
 
@@ -93,7 +99,7 @@ def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
 def tries(seconds: float) -> Sequence[float]:
     """Return the attempt times for a name that always fails."""
     at, times = [0.0], 1
-    while (then := at[-1] + Failure("", times, 0.0, "", refused=True).pause()) < seconds:
+    while (then := at[-1] + OrderFailure("", times, 0.0, "", refused=True).backoff_s()) < seconds:
         at.append(then)
         times += 1
     return at
@@ -117,21 +123,21 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     )
     certificates = CertificateStore(wall_time, lambda: None)
     await certificates.prepare(config)
-    certificates.follow(config)
-    group = Group(str(tmp_path), "a", lambda: None, wall_time)
-    one = Acme(group, certificates, lambda: config, lambda: True, wall_time)
+    certificates.activate(config)
+    group = ClusterMember(str(tmp_path), "a", lambda: None, wall_time)
+    one = AcmeManager(group, certificates, lambda: config, lambda: True, wall_time)
     running = asyncio.create_task(one.run())
     try:
         await asyncio.wait_for(until(lambda: bool(certificates.failed)), PATIENCE)
     finally:
         running.cancel()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
-    assert (await one.told(None, {"name": "a.example"}))["failure"] is None
+    assert (await one.on_peer_query(None, {"name": "a.example"}))["failure"] is None
 
-    refused = Failure(directory, 1, wall_time(), "no", refused=True)
+    refused = OrderFailure(directory, 1, wall_time(), "no", refused=True)
     one.restore(orjson.dumps({"a.example": astuple(refused)}))
-    told = await one.told(None, {"name": "a.example"})
-    assert Failure(*told["failure"]) == refused
+    told = await one.on_peer_query(None, {"name": "a.example"})
+    assert OrderFailure(*told["failure"]) == refused
 
 
 @pytest.mark.parametrize(
@@ -155,25 +161,29 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     """Earlier versions let any writer take the lock. It is ignored only after a delay."""
     name, asked = "a.example", list[str]()
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), cluster=True)
-    lock = Lock(Asker("x", 30.0, "k", By(source=holder)), 7, NOW - held_for) if holder else None
+    lock = (
+        Lock(LockRequest("x", 30.0, "k", Actor(source=holder)), 7, NOW - held_for)
+        if holder
+        else None
+    )
 
-    async def propose(command: TakeLock) -> Reply:
-        refusal = Refusal(Code.LOCK_HELD, "the lock has another holder")
+    async def propose(command: AcquireLock) -> Reply:
+        refusal = Refusal(RefusalCode.LOCK_HELD, "the lock has another holder")
         return Reply(Outcome.REFUSED, 9, refusal, locks={command.lock: lock} if lock else {})
 
-    async def nobody(*_: object) -> dict[str, object]:
+    async def no_reply(*_: object) -> dict[str, object]:
         return {}
 
-    async def order(self: Acme, name: str, account: Account) -> None:
+    async def order(self: AcmeManager, name: str, account: AcmeAccount) -> None:
         asked.append(name)
 
-    monkeypatch.setattr(Acme, "_order", order)
-    monkeypatch.setattr(Acme, "_files", lambda _: {name: ("a.pem", "a.key")})
+    monkeypatch.setattr(AcmeManager, "_place_order", order)
+    monkeypatch.setattr(AcmeManager, "_cert_paths", lambda _: {name: ("a.pem", "a.key")})
     pair = replace(lasts(left), pem=b"# https://x/dir\n")
     certificates: Any = SimpleNamespace(pair=lambda _: pair, is_lost=lambda _: False)
-    group: Any = SimpleNamespace(name="a", propose=propose, ask_all=nobody)
-    one = Acme(group, certificates, lambda: config, lambda: True, lambda: NOW)
-    await one._see_to(name, Account(SECRET.encode()))
+    group: Any = SimpleNamespace(name="a", propose=propose, ask_all=no_reply)
+    one = AcmeManager(group, certificates, lambda: config, lambda: True, lambda: NOW)
+    await one._obtain_certificate(name, AcmeAccount(SECRET.encode()))
 
     assert asked == [name] * ordered
 
@@ -181,28 +191,28 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
 async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     certificates: Any = SimpleNamespace(is_lost=lambda _: True)
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
-    one = Acme(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
-    one._named_by, one._named = config, {"a.example": ("a.pem", "a.key")}
+    one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
+    one._files_config, one._files_cache = config, {"a.example": ("a.pem", "a.key")}
     one.restore(orjson.dumps({"a.example": ["d", 9, NOW - 3601, "no", True]}))
-    assert one._is_paused("a.example")
-    one.hurry()
-    assert not one._is_paused("a.example")
+    assert one._in_backoff("a.example")
+    one.shorten_backoffs()
+    assert not one._in_backoff("a.example")
 
 
 def test_non_acme_response_gives_a_readable_error() -> None:
     """As during CA maintenance."""
     answer = Response()
     answer.status_code, answer.reason = 503, "Service Unavailable"
-    assert in_words(errors.ClientError(answer)) == "the CA returned 503 Service Unavailable"
+    assert format_error(errors.ClientError(answer)) == "the CA returned 503 Service Unavailable"
 
 
 def test_members_derive_the_same_account_from_their_secret() -> None:
     """This must hold across upgrades, or members would give wrong challenge responses."""
-    ours, theirs = Account(SECRET.encode()), Account(SECRET.encode())
+    ours, theirs = AcmeAccount(SECRET.encode()), AcmeAccount(SECRET.encode())
     assert ours.thumbprint == theirs.thumbprint == "ASQ6KZWoa5HW7ew-Ek9XRoIA_e77NoHdG3sLMvEPcqA"
     assert theirs.decrypt(ours.encrypt(b"key", "a.example"), "a.example") == b"key"
     assert theirs.decrypt(ours.encrypt(b"key", "a.example"), "b.example") is None
-    assert Account(b"another").decrypt(ours.encrypt(b"key", "a.example"), "a.example") is None
+    assert AcmeAccount(b"another").decrypt(ours.encrypt(b"key", "a.example"), "a.example") is None
 
 
 def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
@@ -210,41 +220,41 @@ def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
         listener = {"address": ":1", "tls": ordered(tmp_path / folder)}
         return Config.model_validate({"listener": {"web": listener}})
 
-    one, other = account_of(config("one")), account_of(config("other"))
+    one, other = acme_account_for(config("one")), acme_account_for(config("other"))
     assert one is not None
     assert other is not None
     assert one.thumbprint != other.thumbprint
     assert (tmp_path / "one/account.secret").stat().st_mode & 0o777 == 0o600
-    account_of.__globals__["_own_seed"].cache_clear()
-    assert account_of(config("one")) == one
-    assert account_of(Config()) is None
+    acme_account_for.__globals__["_own_seed"].cache_clear()
+    assert acme_account_for(config("one")) == one
+    assert acme_account_for(Config()) is None
 
 
 @pytest.mark.parametrize("life", [1, 6, 90])
 def test_backoff_never_outlasts_the_certificate(life: int) -> None:
     pair = lasts(life / 3, whole=life)
     at, times = [NOW], 1
-    while at[-1] < pair.ends + 30 * DAY:
-        at.append(at[-1] + Failure("", times, at[-1], "", refused=True).pause(pair))
+    while at[-1] < pair.not_after + 30 * DAY:
+        at.append(at[-1] + OrderFailure("", times, at[-1], "", refused=True).backoff_s(pair))
         times += 1
 
-    assert any(pair.ends - 120 <= each < pair.ends for each in at)
-    assert 3 <= sum(pair.ends + 60 < each <= pair.ends + 3660 for each in at) <= 5
+    assert any(pair.not_after - 120 <= each < pair.not_after for each in at)
+    assert 3 <= sum(pair.not_after + 60 < each <= pair.not_after + 3660 for each in at) <= 5
     assert at[-1] - at[-2] == DAY, "a permanently failing name does not starve the others"
 
 
 async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None:
     name, certificates = "a.example", cast(Any, SimpleNamespace(is_lost=lambda _: True))
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
-    one = Acme(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
-    one._named_by, one._named = config, {name: ("a.pem", "a.key")}
+    one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
+    one._files_config, one._files_cache = config, {name: ("a.pem", "a.key")}
 
     def pause_after(error: Exception) -> float:
-        one._fail(name, "d", error)
-        return one._failures[name].pause()
+        one._record_failure(name, "d", error)
+        return one._failures[name].backoff_s()
 
-    assert pause_after(RefusedByAuthorityError("no")) == 60
+    assert pause_after(CaRefusedError("no")) == 60
     assert [pause_after(TransientError("503")) for _ in range(6)] == [5, 15, 30, 60, 60, 60]
     assert not one._failures[name].refused, "other members need not wait"
-    assert pause_after(RefusedByAuthorityError("no")) == 300
-    assert len(orjson.loads(one.to_part())[name]) == 5, "older versions read it"
+    assert pause_after(CaRefusedError("no")) == 300
+    assert len(orjson.loads(one.serialize())[name]) == 5, "older versions read it"

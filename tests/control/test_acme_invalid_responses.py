@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from josepy.b64 import b64decode
 
-from lb.control.acme.account import Account
-from lb.control.acme.order import ANSWER_BYTES_MAX, _too_late, order
+from lb.control.acme.account import AcmeAccount
+from lb.control.acme.order import RESPONSE_BYTES_MAX, _raise_timeout, order_certificate
 
 NAME = "shop.example"
 Said = tuple[int, dict[str, str], bytes]
@@ -134,7 +134,7 @@ def liar(tmp_path: Path) -> Iterator[Liar]:
 def question_for(liar: Liar) -> dict[str, Any]:
     return {
         "name": NAME,
-        "account": Account(b"a secret of the tests, 0123456789").pem,
+        "account": AcmeAccount(b"a secret of the tests, 0123456789").pem,
         "directory": f"{liar.url}/dir",
         "ca": str(liar.ca),
         "email": None,
@@ -144,7 +144,7 @@ def question_for(liar: Liar) -> dict[str, Any]:
 
 
 def ordered(liar: Liar) -> str:
-    return order(question_for(liar))["pem"]
+    return order_certificate(question_for(liar))["pem"]
 
 
 def test_ordered_certificate_is_stored(liar: Liar) -> None:
@@ -191,7 +191,7 @@ def test_redirects_are_limited(liar: Liar) -> None:
 
 @pytest.mark.parametrize("path", ["/dir", "/order", "/cert"])
 def test_endless_response_is_not_read(liar: Liar, path: str) -> None:
-    liar.lies[path] = lambda: (200, {}, b" " * (ANSWER_BYTES_MAX + 1))
+    liar.lies[path] = lambda: (200, {}, b" " * (RESPONSE_BYTES_MAX + 1))
 
     with pytest.raises(Exception, match="larger than 1048576 bytes"):
         ordered(liar)
@@ -203,7 +203,7 @@ def test_waiting_for_the_ca_is_limited(liar: Liar) -> None:
     says = json.loads(order_of("/order", b"")[2]) | {"status": "processing"}
     place = {"Location": f"{liar.url}/order", "Retry-After": "31536000"}
     liar.lies["/order"] = lambda: answer(says, 201, **place)
-    before = signal.signal(signal.SIGALRM, _too_late)
+    before = signal.signal(signal.SIGALRM, _raise_timeout)
     signal.alarm(4)
     try:
         with pytest.raises(errors.TimeoutError):

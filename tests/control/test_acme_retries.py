@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 from control.test_acme_invalid_responses import NAME, Liar, Said, answer, liar, question_for
-from lb.control.acme import order as acme_order
-from lb.control.acme.order import Retrying, outcome
+from lb.control.acme import order
+from lb.control.acme.order import RetryingNetwork, run_order
 
 __all__ = ["liar"]
 
@@ -39,8 +39,8 @@ FAULTS: dict[str, Callable[[], Said]] = {
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Retrying, "pauses", (0.0,) * len(Retrying.pauses))
-    monkeypatch.setattr(acme_order, "FINAL_PAUSES_S", (0.0,) * len(acme_order.FINAL_PAUSES_S))
+    monkeypatch.setattr(RetryingNetwork, "delays", (0.0,) * len(RetryingNetwork.delays))
+    monkeypatch.setattr(order, "FINALIZE_DELAYS_S", (0.0,) * len(order.FINALIZE_DELAYS_S))
 
 
 def require_a_challenge(ca: Liar, error: str = "") -> None:
@@ -76,7 +76,7 @@ def test_a_fault_at_every_step_costs_no_order(liar: Liar, fault: str) -> None:
     for path in STEPS:
         fail_first(liar, path, FAULTS[fault])
 
-    assert "pem" in outcome(question_for(liar))
+    assert "pem" in run_order(question_for(liar))
 
 
 def test_order_survives_many_bad_nonces_in_a_row(liar: Liar) -> None:
@@ -84,13 +84,13 @@ def test_order_survives_many_bad_nonces_in_a_row(liar: Liar) -> None:
     for path in STEPS[2:]:
         fail_first(liar, path, *[partial(answer, problem("badNonce"), 400)] * 5)
 
-    assert "pem" in outcome(question_for(liar))
+    assert "pem" in run_order(question_for(liar))
 
 
 def test_a_request_without_a_response_is_repeated(
     liar: Liar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acme_order, "REQUEST_SECONDS_MAX", 1)
+    monkeypatch.setattr(order, "REQUEST_TIMEOUT_S", 1)
     over = threading.Event()
 
     def silent() -> Said:
@@ -99,7 +99,7 @@ def test_a_request_without_a_response_is_repeated(
 
     fail_first(liar, "/order", silent)
     try:
-        assert "pem" in outcome(question_for(liar))
+        assert "pem" in run_order(question_for(liar))
     finally:
         over.set()
 
@@ -108,20 +108,20 @@ def test_a_step_whose_response_was_lost_has_been_done(liar: Liar) -> None:
     require_a_challenge(liar)
     fail_first(liar, "/challenge", dropped, lambda: answer(problem("malformed"), 400))
 
-    assert "pem" in outcome(question_for(liar))
+    assert "pem" in run_order(question_for(liar))
 
 
 @pytest.mark.parametrize("wait", ["31536000", "9" * 30, "Fri, 31 Dec 9999 23:59:59 GMT"])
 def test_a_huge_retry_after_does_not_stop_the_polling(
     liar: Liar, monkeypatch: pytest.MonkeyPatch, wait: str
 ) -> None:
-    monkeypatch.setattr(acme_order, "POLL_SECONDS_MAX", 0)
-    monkeypatch.setattr(acme_order, "ORDER_SECONDS_MAX", 20)
+    monkeypatch.setattr(order, "POLL_MAX_S", 0)
+    monkeypatch.setattr(order, "ORDER_TIMEOUT_S", 20)
     processing = json.loads(liar.say("/order", b"")[2]) | {"status": "processing"}
     headers = {"Location": f"{liar.url}/order", "Retry-After": wait}
     fail_first(liar, "/order", *[lambda: answer(processing, 201, **headers)] * 2)
 
-    assert "pem" in outcome(question_for(liar))
+    assert "pem" in run_order(question_for(liar))
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_persistent_error_is_classified_and_retries_are_limited(
 ) -> None:
     liar.lies["/order"] = lambda: answer(problem(code), status)
 
-    assert outcome(question_for(liar)) == {kind: f"because ({code})"}
+    assert run_order(question_for(liar)) == {kind: f"because ({code})"}
     assert liar.asked.count("/order") == requests
 
 
@@ -148,4 +148,4 @@ def test_persistent_error_is_classified_and_retries_are_limited(
 def test_failed_validation_is_classified(liar: Liar, code: str, kind: str) -> None:
     require_a_challenge(liar, code)
 
-    assert outcome(question_for(liar)) == {kind: f"because ({code})"}
+    assert run_order(question_for(liar)) == {kind: f"because ({code})"}

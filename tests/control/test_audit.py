@@ -7,57 +7,57 @@ from typing import Any
 
 import pytest
 
-from lb.cluster.state_machine import Applied, StateMachine
+from lb.cluster.state_machine import AppliedEntry, StateMachine
 from lb.control import audit
-from lb.control.audit import LINE_MAX, SEVERAL, line_of, write_down
+from lb.control.audit import BATCH_THRESHOLD, LINE_MAX, format_audit_line, log_applied
 from lb.model import State
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind
 from lb.registry import (
+    AcquireLock,
+    Actor,
     ApplyFile,
+    BackendFields,
     BlockClient,
-    By,
+    BumpRevision,
     Command,
-    EndIntents,
+    DeclaredBackends,
     EndLocks,
+    EndOverrides,
     EndRollout,
     ExpireLeases,
-    Fields,
-    Membership,
+    FileBackend,
+    MigrateRegistry,
     MoveMember,
-    MoveRegistry,
-    OfferRollout,
     PatchBackend,
     PatchUpstream,
+    ProposeRollout,
     PurgeCache,
     PutBackend,
-    RaiseLevel,
+    RaiseFeatureLevel,
     Registry,
     ReleaseLock,
     RemoveBackend,
     RemoveUpstream,
     RenewLease,
-    Renumber,
     Restore,
-    Said,
     SetElection,
     SetSplit,
     SyncFile,
-    TakeLock,
     VoteOnRollout,
     encode_member,
-    to_plain,
+    to_dict,
 )
 from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
-from lb.telemetry.daemon_log import FIELDS, Lines
+from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
 
-OPS = By(token="ops", member="b", source="api", note="rack 7 moves")
+OPS = Actor(token="ops", member="b", source="api", note="rack 7 moves")
 AT = 1_764_000_000.0
-PATCH = PatchBackend(upstream="u0", key="a:1", fields=Fields(weight=2), by=OPS, at=AT)
+PATCH = PatchBackend(upstream="u0", key="a:1", fields=BackendFields(weight=2), by=OPS, at=AT)
 END = "at 2025-11-24T16:00:00Z, by ops on b (api): rack 7 moves"
-FILE = By(member="a", source="file")
+FILE = Actor(member="a", source="file")
 
 
 class Log:
@@ -69,17 +69,17 @@ class Log:
         if knows_app:
             self.write(ApplyFile(**common(by=FILE, remembered=None, said=None)))
 
-    def entry(self, kind: EntryKind, data: bytes) -> Applied:
+    def entry(self, kind: EntryKind, data: bytes) -> AppliedEntry:
         self.index += 1
         return self.machine.apply(Entry(self.index, 1, kind, data))
 
     def write(self, command: Command) -> str:
         applied = self.entry(EntryKind.NORMAL, encode_command(command))
         assert applied.changed, applied.reply
-        return line_of(applied)
+        return format_audit_line(applied)
 
     def member(self, what: MemberChange, context: bytes) -> str:
-        return line_of(self.entry(EntryKind.CONF, ConfChange(what, 7, context).encode()))
+        return format_audit_line(self.entry(EntryKind.CONF, ConfChange(what, 7, context).encode()))
 
 
 def common(**more: Any) -> dict[str, Any]:
@@ -93,23 +93,25 @@ def test_line_has_the_change_revision_author_and_reason() -> None:
         f"audit: app: a:1 added; revision 2 {END}"
     )
     assert log.write(
-        PatchBackend(**common(key="a:1", fields=Fields(weight=3, labels={"zone": "x"})))
+        PatchBackend(**common(key="a:1", fields=BackendFields(weight=3, labels={"zone": "x"})))
     ) == (f"audit: app: a:1 now has weight 3, labels zone=x; revision 3 {END}")
 
 
-def _over(log: Log) -> EndIntents:
+def _over(log: Log) -> EndOverrides:
     """End a temporary drain."""
-    log.write(PatchBackend(**common(key="c:1", fields=Fields(state=State.DRAINING), lasts=9.0)))
-    return EndIntents(by=OPS, at=AT + 9, due=intents_due(log.machine.registry, AT + 9))
+    log.write(
+        PatchBackend(**common(key="c:1", fields=BackendFields(state=State.DRAINING), lasts=9.0))
+    )
+    return EndOverrides(by=OPS, at=AT + 9, due=intents_due(log.machine.registry, AT + 9))
 
 
 def _without_backends(log: Log) -> dict[str, str]:
     """Apply the writes that concern locks and routes."""
     own: dict[str, Any] = {"lock": "nightly", "by": OPS, "at": AT}
-    lines = {"take-lock": log.write(TakeLock(owner="db1", ttl=30, idempotency_key="k", **own))}
+    lines = {"take-lock": log.write(AcquireLock(owner="db1", ttl=30, idempotency_key="k", **own))}
     token = log.machine.registry.locks["nightly"].token
     lines["release-lock"] = log.write(ReleaseLock(token=token, **own))
-    log.write(TakeLock(owner="db1", ttl=30, idempotency_key="l", **own))
+    log.write(AcquireLock(owner="db1", ttl=30, idempotency_key="l", **own))
     lines["end-locks"] = log.write(EndLocks(at=AT, ends=(("nightly", f"{OPS.token}/l"),)))
     shares = (("api", 0.99), ("canary", 0.01))
     lines["set-split"] = log.write(SetSplit(route="shop", shares=shares, by=OPS, at=AT))
@@ -121,23 +123,29 @@ def _without_backends(log: Log) -> dict[str, str]:
 
 def test_every_kind_of_write_has_a_message() -> None:
     log = Log(knows_app=False)
-    said = (Said("a:1", None, 1, False),)
+    said = (FileBackend("a:1", None, 1, False),)
     lines = {
         "apply-file": log.write(ApplyFile(**common(by=FILE, remembered=(), said=said))),
-        "sync-file": log.write(SyncFile(**common(by=FILE, said=(*said, Said("b:1", "n", 2))))),
-        "put-backend": log.write(PutBackend(**common(key="c:1", fields=Fields(ttl=15.0)))),
+        "sync-file": log.write(
+            SyncFile(**common(by=FILE, said=(*said, FileBackend("b:1", "n", 2))))
+        ),
+        "put-backend": log.write(PutBackend(**common(key="c:1", fields=BackendFields(ttl=15.0)))),
         "patch-backend": log.write(
-            PatchBackend(**common(key="a:1", fields=Fields(state=State.DRAINING)))
+            PatchBackend(**common(key="a:1", fields=BackendFields(state=State.DRAINING)))
         ),
         "end-intents": log.write(_over(log)),
         "patch-upstream": log.write(
-            PatchUpstream(**common(edits=(("a:1", Fields(weight=2)), ("c:1", Fields(weight=4)))))
+            PatchUpstream(
+                **common(edits=(("a:1", BackendFields(weight=2)), ("c:1", BackendFields(weight=4))))
+            )
         ),
         "remove-backend": log.write(RemoveBackend(**common(key="n"))),
     }
-    saved = to_plain(log.machine.registry)
-    renewal = Applied(9, 1, log.machine.registry, True, RenewLease(**common(key="c:1")), _reply())
-    lines["renew-lease"] = line_of(renewal)
+    saved = to_dict(log.machine.registry)
+    renewal = AppliedEntry(
+        9, 1, log.machine.registry, True, RenewLease(**common(key="c:1")), _reply()
+    )
+    lines["renew-lease"] = format_audit_line(renewal)
     lease = log.machine.registry.upstreams["app"].backends["c:1"].lease
     lines["expire-leases"] = log.write(ExpireLeases(at=AT, term=1, due=(("app", "c:1", lease),)))
     log.member(MemberChange.ADD_LEARNER, encode_member("c", "10.0.0.3:9901", OPS, AT))
@@ -145,9 +153,9 @@ def test_every_kind_of_write_has_a_message() -> None:
     lines["remove-upstream"] = log.write(RemoveUpstream(**common(force=True)))
     lines["restore"] = log.write(Restore(by=OPS, at=AT, content=saved))
     lines |= _without_backends(log)
-    lines["renumber"] = log.write(Renumber(by=OPS, at=AT))
+    lines["renumber"] = log.write(BumpRevision(by=OPS, at=AT))
     lines["set-election"] = log.write(SetElection(rule="paxos", by=OPS, at=AT))
-    lines["move-registry"] = log.write(MoveRegistry(to="etcd://10.0.0.9", by=OPS, at=AT))
+    lines["move-registry"] = log.write(MigrateRegistry(to="etcd://10.0.0.9", by=OPS, at=AT))
 
     assert set(lines) | {"raise-level"} | OF_ROLLOUTS == set(COMMANDS)
     starts = {
@@ -186,10 +194,16 @@ OF_ROLLOUTS = {"offer-rollout", "vote-on-rollout", "end-rollout", "expire-rollou
 
 def test_rollouts_are_logged() -> None:
     log, lines = Log(), dict[str, str]()
-    offer = OfferRollout(name="x.toml", config="x = 1", voters=("a",), by=By(member="a"), at=AT)
+    offer = ProposeRollout(
+        name="x.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=AT
+    )
     lines["offer-rollout"] = log.write(offer)
-    of: dict[str, Any] = {"rollout": log.machine.registry.revision, "by": By(member="a"), "at": AT}
-    says = Membership({"web": (Said("d:1"),)})
+    of: dict[str, Any] = {
+        "rollout": log.machine.registry.revision,
+        "by": Actor(member="a"),
+        "at": AT,
+    }
+    says = DeclaredBackends({"web": (FileBackend("d:1"),)})
     lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=says.digest(), says=says, **of))
     lines["end-rollout"] = log.write(EndRollout(how="rollback", **of))
     rollout = f"audit: rollout {of['rollout']} (x.toml) is"
@@ -212,16 +226,16 @@ def test_membership_changes_are_logged_with_their_author() -> None:
 
 
 def test_local_caller_is_logged_as_local() -> None:
-    line = Log().write(PutBackend(upstream="app", by=By(member="a"), at=AT, key="a:1"))
+    line = Log().write(PutBackend(upstream="app", by=Actor(member="a"), at=AT, key="a:1"))
 
     assert line.endswith("by local operator on a (api)")
 
 
 def test_feature_level_change_is_logged() -> None:
     registry = Registry(id="0" * 32)
-    command = RaiseLevel(by=By(source="group"), at=0.0, level=1)
+    command = RaiseFeatureLevel(by=Actor(source="group"), at=0.0, level=1)
 
-    line = line_of(Applied(1, 1, registry, True, command, _reply()))
+    line = format_audit_line(AppliedEntry(1, 1, registry, True, command, _reply()))
 
     assert line == "audit: cluster feature level set to 1; revision 0, by the cluster"
 
@@ -235,41 +249,43 @@ def _reply() -> Any:
 
 def test_line_length_is_limited() -> None:
     log = Log()
-    said = tuple(Said(f"a:{number}", None, 1, False) for number in range(1, 101))
+    said = tuple(FileBackend(f"a:{number}", None, 1, False) for number in range(1, 101))
     labels = {f"{index:02}" + "k" * 60: "v" * 250 for index in range(8)}
 
     added = log.write(ApplyFile(**common(remembered=(), said=said)))
-    edits = tuple((each.address, Fields(labels=labels)) for each in said)
+    edits = tuple((each.address, BackendFields(labels=labels)) for each in said)
     line = log.write(PatchUpstream(**common(edits=edits)))
-    by = By(token="t", member="a", note="n" * 10_000)
+    by = Actor(token="t", member="a", note="n" * 10_000)
 
     assert "and 95 more" in added
     assert len(line) == LINE_MAX
     assert line.endswith(f"...; revision 3 {END}")
-    noted = line_of(
-        Applied(1, 1, log.machine.registry, True, RaiseLevel(by=by, at=AT, level=1), _reply())
+    noted = format_audit_line(
+        AppliedEntry(
+            1, 1, log.machine.registry, True, RaiseFeatureLevel(by=by, at=AT, level=1), _reply()
+        )
     )
     assert len(noted) < 400
 
 
 def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixture) -> None:
     log = Log(knows_app=False)
-    said = (Said("a:1"),)
+    said = (FileBackend("a:1"),)
     commands = [
         ApplyFile(**common(upstream=f"u{number}", by=FILE, remembered=None, said=said))
-        for number in range(SEVERAL + 1)
+        for number in range(BATCH_THRESHOLD + 1)
     ]
     news = [log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands]
 
-    write_down([*news[:SEVERAL], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
+    log_applied([*news[:BATCH_THRESHOLD], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
     few = caplog.records.pop().getMessage().splitlines()
-    write_down(news)
+    log_applied(news)
     [line] = caplog.records.pop().getMessage().splitlines()
 
-    assert len(few) == SEVERAL + 1
+    assert len(few) == BATCH_THRESHOLD + 1
     assert line == (
-        f"audit: {SEVERAL + 1} new upstreams added with their backends from a config file: "
-        f"{', '.join(each.upstream for each in commands)}; revisions 1 to {SEVERAL + 1} at "
+        f"audit: {BATCH_THRESHOLD + 1} new upstreams added with their backends from a config file: "
+        f"{', '.join(each.upstream for each in commands)}; revisions 1 to {BATCH_THRESHOLD + 1} at "
         "2025-11-24T16:00:00Z, by file on a"
     )
 
@@ -278,12 +294,14 @@ def test_many_upstreams_are_logged_separately_for_each_author(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     log = Log(knows_app=False)
-    others = By(source="file", member="b")
+    others = Actor(source="file", member="b")
     commands = [
-        ApplyFile(**common(upstream=f"u{number}", by=by, remembered=None, said=(Said("a:1"),)))
-        for number, by in enumerate([FILE, others] * (SEVERAL + 1))
+        ApplyFile(
+            **common(upstream=f"u{number}", by=by, remembered=None, said=(FileBackend("a:1"),))
+        )
+        for number, by in enumerate([FILE, others] * (BATCH_THRESHOLD + 1))
     ]
-    write_down([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])
+    log_applied([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])
     lines = caplog.records.pop().getMessage().splitlines()
     assert [line.rpartition(", ")[2] for line in lines] == ["by file on a", "by file on b"]
     assert ": u0, u2, " in lines[0]
@@ -294,13 +312,13 @@ def test_audit_lines_ignore_the_log_level(caplog: pytest.LogCaptureFixture) -> N
     before = logging.getLogger().level
     logging.getLogger().setLevel(logging.ERROR)
     try:
-        write_down([log.entry(EntryKind.NORMAL, encode_command(PutBackend(**common(key="a:1"))))])
+        log_applied([log.entry(EntryKind.NORMAL, encode_command(PutBackend(**common(key="a:1"))))])
     finally:
         logging.getLogger().setLevel(before)
 
     assert audit.log.name == "lb.audit"
     [record] = [each for each in caplog.records if each.name == "lb.audit"]
     assert record.getMessage() == f"audit: app: a:1 added; revision 2 {END}"
-    assert isinstance(record.msg, Lines)
+    assert isinstance(record.msg, MultiLineMessage)
     [(_, about)] = record.msg  # The fields of a JSON log line.
     assert [about[name] for name in FIELDS] == ["app", "a:1", common()["by"].token, 2]

@@ -17,51 +17,51 @@ from lb.config.schema import Config
 from lb.control.backend_sync import (
     MEMORY_FILE,
     UPSTREAMS_MAX,
-    FileMemory,
-    FileOutcome,
-    FileSays,
-    left_behind,
+    FileMembership,
+    FileSyncResult,
+    LastAppliedStore,
+    dry_run_all,
     plan_proposals,
     plan_sync,
     propose_all,
-    try_all,
+    runtime_change_warnings,
 )
 from lb.errors import AccordError, StartError
 from lb.model import State
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Code,
+    BackendFields,
     Command,
-    Fields,
+    FileBackend,
     Outcome,
     PatchBackend,
     PutBackend,
+    RefusalCode,
     Registry,
     RemoveBackend,
     Reply,
-    Said,
     apply,
 )
-from lb.storage.atomic_file import Disk, seal
+from lb.storage.atomic_file import Disk, encode_checksummed
 
-BY = By(member="a", source="file")
+BY = Actor(member="a", source="file")
 NEW = Registry("0" * 32)
 TIMES = itertools.count(1_000)
 
 
-def says(version: int = 0, active_min: float = 0.0, **upstreams: str | None) -> FileSays:
+def says(version: int = 0, active_min: float = 0.0, **upstreams: str | None) -> FileMembership:
     """Build a config: `app="a=1 b=3"` sets the backends of `app`, and None omits them."""
-    return FileSays(
+    return FileMembership(
         {name: None if text is None else said(text) for name, text in upstreams.items()},
         version,
         dict.fromkeys(upstreams, active_min),
     )
 
 
-def said(text: str) -> tuple[Said, ...]:
+def said(text: str) -> tuple[FileBackend, ...]:
     words = [word.partition("=") for word in text.split()]
-    return tuple(Said(f"{name}:80", name, int(weight or 1)) for name, _, weight in words)
+    return tuple(FileBackend(f"{name}:80", name, int(weight or 1)) for name, _, weight in words)
 
 
 class Group:
@@ -88,9 +88,9 @@ class Group:
         return " ".join(f"{key}={each.weight}" for key, each in sorted(backends.items()))
 
     def api(self, command: type[PatchBackend] | type[PutBackend], key: str, weight: int) -> None:
-        fields = Fields(address=f"{key}:80", weight=weight)
+        fields = BackendFields(address=f"{key}:80", weight=weight)
         at = float(next(TIMES))
-        write = command(upstream="app", by=By(member="b"), at=at, key=key, fields=fields)
+        write = command(upstream="app", by=Actor(member="b"), at=at, key=key, fields=fields)
         self.registry, reply = apply(self.registry, write)
         assert reply.refusal is None
 
@@ -104,11 +104,11 @@ class Box:
         self.member = member
         data_dir.mkdir(exist_ok=True)
 
-    def reload(self, file: FileSays, *, force: bool = False) -> FileOutcome:
+    def reload(self, file: FileMembership, *, force: bool = False) -> FileSyncResult:
         """Reload as if after a restart."""
-        memory = FileMemory.open(self.data_dir)
+        memory = LastAppliedStore.open(self.data_dir)
         assert not memory.warning
-        by, at = By(member=self.member, source="file"), float(next(TIMES))
+        by, at = Actor(member=self.member, source="file"), float(next(TIMES))
         plans = plan_proposals(memory, file, self.group.registry, by=by, at=at, force=force)
         return asyncio.run(propose_all(self.group, memory, plans))
 
@@ -154,10 +154,10 @@ def test_config_is_converted_to_registry_input() -> None:
         }
     )
 
-    file = FileSays.of(config)
+    file = FileMembership.from_config(config)
 
     assert file.upstreams == {
-        "app": (Said("10.0.0.1:80"), Said("10.0.0.2:80", "b", 3, True)),
+        "app": (FileBackend("10.0.0.1:80"), FileBackend("10.0.0.2:80", "b", 3, True)),
         "none": (),
         "silent": None,
     }
@@ -187,19 +187,19 @@ def test_memory_is_kept_when_an_upstream_leaves_the_file(group: Group, box: Box)
 def test_earlier_changes_are_reported_when_an_upstream_returns(group: Group, box: Box) -> None:
     file = says(app="a b", new="a")
     box.reload(file)
-    assert not [*left_behind((), file, group.registry)]
+    assert not [*runtime_change_warnings((), file, group.registry)]
     about: dict[str, Any] = {"upstream": "app", "by": BY, "at": 1.0}
     for write in (
         RemoveBackend(**about, key="a"),
-        PutBackend(**about, key="c", fields=Fields(address="c:80")),
-        PatchBackend(**about, key="b", fields=Fields(state=State.DISABLED)),
+        PutBackend(**about, key="c", fields=BackendFields(address="c:80")),
+        PatchBackend(**about, key="b", fields=BackendFields(state=State.DISABLED)),
     ):
         group.registry, _ = apply(group.registry, write)
 
-    [told] = left_behind((), file, group.registry)
+    [told] = runtime_change_warnings((), file, group.registry)
     assert "lb backend list app" in told
     assert "a was removed, b is disabled, c was added" in told
-    assert not [*left_behind({"app"}, file, group.registry)]
+    assert not [*runtime_change_warnings({"app"}, file, group.registry)]
 
 
 def test_rejected_upstream_keeps_its_last_applied_config(group: Group, box: Box) -> None:
@@ -209,7 +209,7 @@ def test_rejected_upstream_keeps_its_last_applied_config(group: Group, box: Box)
 
     refused = outcome.refused()
     assert [each["upstream"] for each in refused] == ["app"]
-    assert refused[0]["reason"] == Code.WOULD_EMPTY
+    assert refused[0]["reason"] == RefusalCode.WOULD_EMPTY
     assert group.holds("web") == "x=2"  # The rest of the reload is applied.
     assert box.reload(says(app="", web="x=2")).refused() == refused
     assert box.reload(says(app="", web="x=2"), force=True).refused() == []
@@ -225,10 +225,10 @@ def test_active_min_is_enforced_on_the_proposal(group: Group, box: Box) -> None:
 def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Box) -> None:
     box.reload(says(app="a b", web="x"))
     before = group.registry
-    memory = FileMemory.open(box.data_dir)
+    memory = LastAppliedStore.open(box.data_dir)
     file = says(app="a=2 b", web="")
 
-    foreseen, _ = try_all(before, plan_proposals(memory, file, before, by=BY, at=1.0))
+    foreseen, _ = dry_run_all(before, plan_proposals(memory, file, before, by=BY, at=1.0))
 
     assert group.registry is before
     done = box.reload(file)
@@ -237,15 +237,15 @@ def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Bo
 
 
 def test_a_dry_run_after_an_upgrade_refuses_nothing_that_is_new() -> None:
-    services = (Said("srv://_http._tcp.example.org"),)
+    services = (FileBackend("srv://_http._tcp.example.org"),)
     command = ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=services)
-    outcome, _ = try_all(NEW, [command])
+    outcome, _ = dry_run_all(NEW, [command])
     assert not outcome.refused()
 
 
 def test_sync_makes_the_registry_match_the_file(group: Group, box: Box) -> None:
     box.reload(says(app="a b", silent=None))
-    memory = FileMemory.open(box.data_dir)
+    memory = LastAppliedStore.open(box.data_dir)
     plans = plan_sync(says(app="a=2 c", silent=None), by=BY, at=float(next(TIMES)))
 
     outcome = asyncio.run(propose_all(group, memory, plans))
@@ -317,7 +317,7 @@ def test_edit_without_a_quorum_is_proposed_later(group: Group, box: Box) -> None
     group.error = NoQuorum("no leader is known")
 
     outcome = box.reload(says(app="a=2 b"))
-    assert (outcome.pending, outcome.why_pending) == (["app"], "no leader is known")
+    assert (outcome.pending, outcome.pending_reason) == (["app"], "no leader is known")
     assert group.holds() == "a=1 b=1"
 
     group.error = None
@@ -354,23 +354,30 @@ def test_edit_after_a_lost_response_is_not_stale(group: Group, box: Box) -> None
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"{", seal(1, [1]), seal(1, {"app": {"said": 1}}), seal(9, {})]
+    "data",
+    [
+        b"",
+        b"{",
+        encode_checksummed(1, [1]),
+        encode_checksummed(1, {"app": {"said": 1}}),
+        encode_checksummed(9, {}),
+    ],
 )
 def test_damaged_last_applied_config_is_ignored_and_reported(tmp_path: Path, data: bytes) -> None:
     (tmp_path / MEMORY_FILE).write_bytes(data)
 
-    memory = FileMemory.open(tmp_path)
+    memory = LastAppliedStore.open(tmp_path)
 
     assert "lb config sync" in memory.warning
     assert MEMORY_FILE in memory.warning
-    assert memory.last_said("app", NEW, "a") is None
+    assert memory.last_applied("app", NEW, "a") is None
 
 
 def test_unreadable_last_applied_config_fails_startup(tmp_path: Path) -> None:
     (tmp_path / MEMORY_FILE).mkdir()
 
     with pytest.raises(StartError, match=MEMORY_FILE):
-        FileMemory.open(tmp_path)
+        LastAppliedStore.open(tmp_path)
 
 
 def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) -> None:
@@ -378,7 +385,7 @@ def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) 
         def sync(self, descriptor: int) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    memory = FileMemory.open(tmp_path, Full())
+    memory = LastAppliedStore.open(tmp_path, Full())
     plans = plan_proposals(memory, says(app="a b"), NEW, by=BY, at=1.0)
 
     outcome = asyncio.run(propose_all(group, memory, plans))
@@ -389,15 +396,15 @@ def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) 
 
 
 def test_last_applied_config_size_is_limited(tmp_path: Path) -> None:
-    memory = FileMemory.open(tmp_path)
-    memory.note_said({f"u{n}": said("a") for n in range(UPSTREAMS_MAX)})
-    memory.note_said({"u0": said("b"), "new": said("a")})
+    memory = LastAppliedStore.open(tmp_path)
+    memory.record_applied({f"u{n}": said("a") for n in range(UPSTREAMS_MAX)})
+    memory.record_applied({"u0": said("b"), "new": said("a")})
 
-    again = FileMemory.open(tmp_path)
+    again = LastAppliedStore.open(tmp_path)
 
-    assert again.last_said("u1", NEW, "a") is None  # The least recently seen upstream.
-    assert again.last_said("u0", NEW, "a") == said("b")
-    assert again.last_said("new", NEW, "a") == said("a")
+    assert again.last_applied("u1", NEW, "a") is None  # The least recently seen upstream.
+    assert again.last_applied("u0", NEW, "a") == said("b")
+    assert again.last_applied("new", NEW, "a") == said("a")
 
 
 # --- A crash at each step ---------------------------------------------------------------------
@@ -424,9 +431,9 @@ class CutDisk(Disk):
         self._step()
         super().write(path, data)
 
-    def sync(self, descriptor: int) -> None:
+    def sync(self, fd: int) -> None:
         self._step()
-        super().sync(descriptor)
+        super().sync(fd)
 
     def rename(self, source: Path, target: Path) -> None:
         self._step()
@@ -436,14 +443,14 @@ class CutDisk(Disk):
 async def live(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[str]) -> None:
     """Start, then load each config in turn and set a weight through the API after each."""
     store = FileStore(data_dir, disk)
-    memory = FileMemory.open(data_dir, disk)
+    memory = LastAppliedStore.open(data_dir, disk)
     for number, file in enumerate(files):
         by, at = BY, float(next(TIMES))
         plans = plan_proposals(memory, says(app=file), store.registry, by=by, at=at)
         outcome = await propose_all(store, memory, plans)
         assert not outcome.stale()
         answered.append(f"file {number}")
-        key, fields = "xy"[number % 2], Fields(weight=10 + number)
+        key, fields = "xy"[number % 2], BackendFields(weight=10 + number)
         write = PatchBackend(upstream="app", by=by, at=at, key=key, fields=fields)
         reply = await store.propose(write)
         assert reply.refusal is None
@@ -475,7 +482,7 @@ def test_a_crash_at_any_step_is_harmless(tmp_path: Path, then: str) -> None:
         answered: list[str] = []
         whole = life(data_dir, CutDisk(step), FILES, answered)
 
-        store, memory = FileStore(data_dir), FileMemory.open(data_dir)
+        store, memory = FileStore(data_dir), LastAppliedStore.open(data_dir)
         assert not memory.warning
         known = store.registry
         told = sum(each.startswith("file") for each in answered)

@@ -13,14 +13,14 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from lb.config.certificates import BadCertificateError, read_bundle, read_pair
+from lb.config.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.control.certificates import CertificateStore
-from lb.health.probe import ProbeClient, ProbeResult, Subject
-from lb.ipc.config_snapshot import Composer, Sources, decode_config, pack
-from lb.ipc.worker_config import Certificates, plan
+from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
+from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs, decode_config, pack
+from lb.ipc.worker_config import Certificates, build_worker_config
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
 
@@ -57,7 +57,7 @@ class Files:
         )
 
     def read(self) -> tuple[str, ...]:
-        return read_pair(str(self.cert), str(self.key)).names
+        return read_cert_and_key(str(self.cert), str(self.key)).names
 
 
 @pytest.fixture
@@ -127,67 +127,69 @@ def test_certificates_joined_without_a_newline_are_rejected(files: Files) -> Non
 def test_a_bundle_may_have_comments(files: Files) -> None:
     files.ca.write_bytes("# Größte Stelle\n".encode() + files.ca.read_bytes() * 2)
 
-    assert read_bundle(str(files.ca)).pem.count(b"BEGIN") == 2
+    assert read_ca_bundle(str(files.ca)).pem.count(b"BEGIN") == 2
     with pytest.raises(BadCertificateError, match="contains no PEM certificates"):
-        read_bundle(str(files.key))
+        read_ca_bundle(str(files.key))
 
 
 async def store_of(files: Files, changes: list[int], patience: float = 0.0) -> CertificateStore:
-    store = CertificateStore(lambda: NOW, lambda: changes.append(1), patience=patience)
+    store = CertificateStore(lambda: NOW, lambda: changes.append(1), grace_s=patience)
     await store.prepare(files.config)
-    store.follow(files.config)
+    store.activate(files.config)
     return store
 
 
 async def test_key_material_appears_only_in_tls_parts(files: Files) -> None:
     store = await store_of(files, [])
-    sources = Sources(files.config, Registry("id"), certificates=store.current)
-    edition = Composer("n", "lb-0").compose(sources, 1, {"control/certificates": store.to_part()})
+    sources = SnapshotInputs(files.config, Registry("id"), certificates=store.current)
+    snapshot = SnapshotBuilder("n", "lb-0").build(
+        sources, 1, {"control/certificates": store.serialize()}
+    )
 
-    assert b"BEGIN PRIVATE" in pack(edition).replace(b"RSA ", b"").replace(b"EC ", b"")
-    for name, body in edition.parts.items():
+    assert b"BEGIN PRIVATE" in pack(snapshot).replace(b"RSA ", b"").replace(b"EC ", b"")
+    for name, body in snapshot.parts.items():
         assert name.startswith("tls/") or b"BEGIN" not in body
     assert "BEGIN" not in repr(store.current)
-    tls = decode_config(edition.parts["config"]).listeners[0].tls
+    tls = decode_config(snapshot.parts["config"]).listeners[0].tls
     assert tls is not None
     assert tls.certificates[0].names == ("a.example", "*.b.example")
-    assert f"tls/{tls.certificates[0].digest}" in edition.parts
+    assert f"tls/{tls.certificates[0].digest}" in snapshot.parts
 
 
 async def test_new_key_pair_is_loaded(files: Files) -> None:
     changes: list[int] = []
     store = await store_of(files, changes)
     before = store.current
-    await store.look()
+    await store.poll_files()
     assert store.current is before
     files.put(OTHER)
-    await store.look()
+    await store.poll_files()
     assert changes == [1]
-    assert store.standing()[0]["names"] == ["other.example"]
+    assert store.status()[0]["names"] == ["other.example"]
 
 
 async def test_files_read_by_a_reload_do_not_override_newer_ones(files: Files) -> None:
     store = await store_of(files, [])
     await store.prepare(files.config)
     files.put(OTHER)
-    await store.look()
-    store.follow(files.config)
-    assert store.standing()[0]["names"] == ["other.example"]
+    await store.poll_files()
+    store.activate(files.config)
+    assert store.status()[0]["names"] == ["other.example"]
 
 
 async def test_one_thread_polls_all_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a thousand names, one thread per file would use a seventh of a core."""
     store = CertificateStore(lambda: NOW, lambda: None)
     await store.prepare(files.config)
-    store.follow(files.config)
-    threads, beside = [], asyncio.to_thread
+    store.activate(files.config)
+    threads, to_thread = [], asyncio.to_thread
 
     async def counted(work: Callable[..., Any], *words: Any) -> Any:
         threads.append(work)
-        return await beside(work, *words)
+        return await to_thread(work, *words)
 
     monkeypatch.setattr(asyncio, "to_thread", counted)
-    await store.look()
+    await store.poll_files()
     assert len(threads) == 1
 
 
@@ -198,43 +200,43 @@ async def test_bad_pair_keeps_the_old_one_and_is_logged_after_a_delay(
     store = await store_of(files, changes, patience=0.0)
     before = store.current
     files.key.write_bytes(OTHER.private_key_pem.bytes())
-    await store.look()
-    assert store.standing()[0]["error"] is None
-    await store.look()
-    assert "does not match certificate" in store.standing()[0]["error"]
+    await store.poll_files()
+    assert store.status()[0]["error"] is None
+    await store.poll_files()
+    assert "does not match certificate" in store.status()[0]["error"]
     assert "does not match certificate" in caplog.text
     assert store.current is before
     assert not changes
     files.put(OTHER)
-    await store.look()
-    assert store.standing()[0]["error"] is None
-    assert store.standing()[0]["names"] == ["other.example"]
+    await store.poll_files()
+    assert store.status()[0]["error"] is None
+    assert store.status()[0]["names"] == ["other.example"]
 
 
 async def test_new_failure_reason_is_logged_without_a_file_change(files: Files) -> None:
     """As when certbot writes to a directory that the lb user cannot read."""
     store = await store_of(files, [], patience=0.0)
     files.cert.unlink()
-    await store.look()
-    await store.look()
-    assert "no such file" in store.standing()[0]["error"]
+    await store.poll_files()
+    await store.poll_files()
+    assert "no such file" in store.status()[0]["error"]
     files.cert.symlink_to(files.cert)
-    await store.look()
-    await store.look()
-    assert "cannot be read" in store.standing()[0]["error"]
+    await store.poll_files()
+    await store.poll_files()
+    assert "cannot be read" in store.status()[0]["error"]
 
 
 async def test_next_controller_resumes_from_the_worker_snapshot(files: Files) -> None:
     store = await store_of(files, [])
-    kept = {**store.current.parts, "control/certificates": store.to_part()}
+    kept = {**store.current.parts, "control/certificates": store.serialize()}
     files.cert.unlink()
     files.ca.unlink()
     fresh = CertificateStore(lambda: NOW, lambda: None)
     fresh.restore(kept)
     await fresh.prepare(files.config, lenient=True)
-    fresh.follow(files.config)
+    fresh.activate(files.config)
     assert fresh.current == store.current
-    assert "no such file" in fresh.standing()[0]["error"]
+    assert "no such file" in fresh.status()[0]["error"]
 
 
 async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files) -> None:
@@ -246,33 +248,33 @@ async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files)
     with pytest.raises(BadCertificateError):
         await store.prepare(files.config)
     await store.prepare(files.config, lenient=True)
-    store.follow(files.config)
-    plans = plan(files.config, "a", "lb-0", store.current)
+    store.activate(files.config)
+    plans = build_worker_config(files.config, "a", "lb-0", store.current)
     assert plans.listeners[0].tls == ListenerTls(())
     # No certificate is accepted in the meantime, not even one from a system CA.
     assert plans.upstreams[0].tls.ca not in {"", *store.current.parts}
-    assert store.context(files.config, "app").cert_store_stats()["x509"] == 0
-    assert store.context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
-    assert all("no such file" in each["error"] for each in store.standing())
+    assert store.probe_context(files.config, "app").cert_store_stats()["x509"] == 0
+    assert store.probe_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
+    assert all("no such file" in each["error"] for each in store.status())
 
     files.cert.write_bytes(cert)
     files.ca.write_bytes(ca)
-    await store.look()
+    await store.poll_files()
     assert changes == [1]
-    assert [each["error"] for each in store.standing()] == [None, None]
+    assert [each["error"] for each in store.status()] == [None, None]
 
 
 async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) -> None:
     store = await store_of(files, [], patience=0.0)
     before = store.current
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
-    await store.look()
-    await store.look()
+    await store.poll_files()
+    await store.poll_files()
     assert store.current is before
-    assert "expired at 2001-01-01" in store.standing()[0]["error"]
-    assert "the previous version stays in use until 3000" in store.standing()[0]["trouble"]
+    assert "expired at 2001-01-01" in store.status()[0]["error"]
+    assert "the previous version stays in use until 3000" in store.status()[0]["trouble"]
     await store.prepare(files.config)  # It does not make a reload fail.
-    store.follow(files.config)
+    store.activate(files.config)
     assert store.current == before
     alone = await store_of(files, [])  # It is served if there is no other.
     assert len(alone.current.pairs) == 1
@@ -280,22 +282,22 @@ async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) ->
 
 async def test_not_yet_valid_certificate_waits_for_its_start_date(files: Files) -> None:
     now, day = [NOW], 86_400
-    store = CertificateStore(lambda: now[0], lambda: None, patience=0.0)
+    store = CertificateStore(lambda: now[0], lambda: None, grace_s=0.0)
     await store.prepare(files.config)
-    store.follow(files.config)
+    store.activate(files.config)
     before = store.current
     begins = datetime.fromtimestamp(NOW + day, UTC)
     files.put(CA.issue_cert("a.example", not_before=begins))
     for _ in range(3):
-        await store.look()
+        await store.poll_files()
     assert store.current is before
-    assert "is not valid before 2025-11-25" in store.standing()[0]["trouble"]
+    assert "is not valid before 2025-11-25" in store.status()[0]["trouble"]
 
     now[0] += 2 * day
-    await store.look()
+    await store.poll_files()
 
     assert store.current.pairs != before.pairs
-    assert store.standing()[0]["trouble"] is None
+    assert store.status()[0]["trouble"] is None
 
 
 def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
@@ -315,7 +317,9 @@ def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
     pairs = {(name, name): CertificateRef(name, said) for name, said in names.items()}
     bad = frozenset({("bad", "bad"), ("alone", "alone")})
 
-    tls = plan(config, "n", "v", Certificates(pairs, out_of_date=bad)).listeners[0].tls
+    tls = (
+        build_worker_config(config, "n", "v", Certificates(pairs, out_of_date=bad)).listeners[0].tls
+    )
 
     assert tls is not None
     assert [each.digest for each in tls.certificates] == ["good", "alone"]
@@ -327,22 +331,22 @@ async def test_expired_certificate_is_logged_even_if_a_reload_saw_it_first(
     store = await store_of(files, [], patience=0.0)
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
     await store.prepare(files.config)
-    store.follow(files.config)
-    await store.look()
-    await store.look()
+    store.activate(files.config)
+    await store.poll_files()
+    await store.poll_files()
     assert (
         caplog.text.count("expired at 2001-01-01 00:00 UTC: the previous version stays in use") == 1
     )
 
 
 async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptureFixture) -> None:
-    ends = read_pair(str(files.cert), str(files.key)).ends
+    ends = read_cert_and_key(str(files.cert), str(files.key)).not_after
     now = ends - 5 * 86_400
     store = CertificateStore(lambda: now, lambda: None)
     await store.prepare(files.config)
-    store.follow(files.config)
-    await store.look()
-    await store.look()
+    store.activate(files.config)
+    await store.poll_files()
+    await store.poll_files()
     assert caplog.text.count("expires in 5.0 days") == 1
 
 
@@ -399,7 +403,9 @@ async def probe(origin_cert: trustme.LeafCert, name: str, **fields: Any) -> Prob
     try:
         check = Check.model_validate({"path": "/", **fields})
         address = f"https://127.0.0.1:{port}"
-        return await asker.ask(Subject("app", address, "a.example:443", check, trusting, name))
+        return await asker.probe(
+            ProbeTarget("app", address, "a.example:443", check, trusting, name)
+        )
     finally:
         await asker.close()
         server.close()
@@ -431,8 +437,8 @@ async def test_tls_probe_of_a_plain_port_reports_the_mismatch() -> None:
         address = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         check = Check.model_validate({"path": "/"})
         asker = ProbeClient()
-        subject = Subject("app", address, "a", check, ssl.create_default_context(), "a")
-        reason = (await asker.ask(subject)).reason
+        subject = ProbeTarget("app", address, "a", check, ssl.create_default_context(), "a")
+        reason = (await asker.probe(subject)).reason
         await asker.close()
     assert reason.startswith("TLS handshake failed: ")
     assert reason.endswith("remove https:// or set health.tls = false")
@@ -443,6 +449,6 @@ async def test_previous_config_can_be_restored(files: Files) -> None:
     store = await store_of(files, [])
     before = store.current
     await store.prepare(Config())
-    store.follow(Config())
-    store.follow(files.config)
+    store.activate(Config())
+    store.activate(files.config)
     assert store.current == before

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from lb.cluster.state_machine import Applied
-from lb.control import change_history as changes
-from lb.control.change_history import CHANGES_FILE, ChangeHistory, WatchedFacts, differences
+from lb.cluster.state_machine import AppliedEntry
+from lb.control import change_history
+from lb.control.change_history import CHANGES_FILE, ChangeHistory, PolledState, diff_states
 from lb.model import State
 from lb.registry import (
+    Actor,
+    BackendFields,
     BlockClient,
-    By,
     Command,
-    Fields,
     PatchBackend,
     PatchUpstream,
     PutBackend,
@@ -29,7 +29,7 @@ from lb.registry import (
     apply,
 )
 
-OPS = By(token="ops", member="a", note="new kernel")
+OPS = Actor(token="ops", member="a", note="new kernel")
 AT = 1_800_000_000.0
 KEY = "10.0.0.1:80"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
@@ -46,11 +46,13 @@ class Group:
     def do(self, command: Command, **more: Any) -> None:
         self.registry, reply = apply(self.registry, command)
         assert reply.refusal is None, reply.refusal
-        applied = Applied(1, 1, self.registry, changed=True, command=command, reply=reply, **more)
-        self.history.take([applied])
+        applied = AppliedEntry(
+            1, 1, self.registry, changed=True, command=command, reply=reply, **more
+        )
+        self.history.on_applied([applied])
 
     def told(self, since: float = 0.0) -> list[dict[str, Any]]:
-        return self.history.newest(since, 100)
+        return self.history.latest_changes(since, 100)
 
 
 @pytest.fixture
@@ -59,14 +61,19 @@ def group(tmp_path: Path) -> Group:
 
 
 def add(key: str = KEY, at: float = AT) -> PutBackend:
-    return PutBackend(upstream="app", key=key, fields=Fields(weight=3), by=OPS, at=at)
+    return PutBackend(upstream="app", key=key, fields=BackendFields(weight=3), by=OPS, at=at)
 
 
 def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> None:
     group.do(add())
     group.do(
         PatchBackend(
-            upstream="app", key=KEY, by=OPS, at=AT, force=True, fields=Fields(state=State.DRAINING)
+            upstream="app",
+            key=KEY,
+            by=OPS,
+            at=AT,
+            force=True,
+            fields=BackendFields(state=State.DRAINING),
         )
     )
     group.do(SetSplit(route="r", shares=(("app", 0.9), ("new", 0.1)), by=OPS, at=AT))
@@ -88,15 +95,15 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> No
 
 def test_undo_restores_the_previous_value(group: Group) -> None:
     group.do(add())
-    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=Fields(weight=7)))
+    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=BackendFields(weight=7)))
 
     assert group.told()[-1]["undo"] == ["PATCH", PATH, {"weight": 3}]
 
 
 def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> None:
-    group.history.reloaded(["route.api removed"], OPS, undo=False)
-    group.history.reloaded([], OPS, undo=False)
-    group.history.reloaded(["route.b added"], OPS, undo=False)
+    group.history.record_reload(["route.api removed"], OPS, undo=False)
+    group.history.record_reload([], OPS, undo=False)
+    group.history.record_reload(["route.b added"], OPS, undo=False)
 
     first, second = group.told()
     assert first["text"] == "reloaded: route.api removed"
@@ -105,8 +112,8 @@ def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> Non
 
 def test_undone_reload_cannot_be_undone_again(group: Group) -> None:
     """A second undo would restore the wrong config."""
-    group.history.reloaded(["route.api removed"], OPS, undo=False)
-    group.history.reloaded(["route.api added"], OPS, undo=True)
+    group.history.record_reload(["route.api removed"], OPS, undo=False)
+    group.history.record_reload(["route.api added"], OPS, undo=True)
 
     assert [each["undo"] for each in group.told()] == [None, None]
 
@@ -116,28 +123,28 @@ def test_later_change_without_an_undo_disables_earlier_undos(group: Group) -> No
     other = "10.0.0.2:80"
     group.do(add())
     group.do(add(other))
-    edits = ((KEY, Fields(weight=1)), (other, Fields(weight=2)))
+    edits = ((KEY, BackendFields(weight=1)), (other, BackendFields(weight=2)))
     group.do(PatchUpstream(upstream="app", edits=edits, by=OPS, at=AT))
     assert [each["undo"] for each in group.told()] == [None, None, None]
 
-    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=Fields(weight=7)))
+    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=BackendFields(weight=7)))
     assert group.told()[-1]["undo"] is not None
     by = replace(OPS, source="file")
-    group.do(PatchBackend(upstream="app", key=KEY, by=by, at=AT, fields=Fields(weight=9)))
+    group.do(PatchBackend(upstream="app", key=KEY, by=by, at=AT, fields=BackendFields(weight=9)))
     assert group.told()[-2]["undo"] is None
     assert "touched" not in group.told()[-1]
 
 
 def test_changes_can_be_filtered_by_kind(group: Group) -> None:
-    group.history.note("rollout", "rollout 7 is committed", at=AT)
+    group.history.record("rollout", "rollout 7 is committed", at=AT)
     for number in range(9):
-        group.history.note("note", f"number {number}", at=AT)
+        group.history.record("note", f"number {number}", at=AT)
 
-    assert [each["kind"] for each in group.history.newest(0.0, 2, "rollout")] == ["rollout"]
+    assert [each["kind"] for each in group.history.latest_changes(0.0, 2, "rollout")] == ["rollout"]
 
 
 def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
-    group.history.note("start", "started", at=AT - 60)
+    group.history.record("start", "started", at=AT - 60)
     group.do(add(at=AT - 7200))
     group.do(add("10.0.0.2:80", at=AT - 30))
 
@@ -149,15 +156,15 @@ def test_history_survives_a_restart_and_drops_month_old_changes(
 ) -> None:
     group.do(add(at=AT - 40 * 86_400))
     group.do(add("10.0.0.2:80"))
-    group.history.write()
+    group.history.flush()
     with open(tmp_path / CHANGES_FILE, "a") as file:
         file.write('{"no": "time"}\n{"cut off}\n{"cut off')
 
     after = ChangeHistory(tmp_path, group.registry, lambda: AT)
-    after.read()
+    after.load()
 
-    assert [each["text"] for each in after.newest(0.0, 9)] == ["app: 10.0.0.2:80 added"]
-    assert after.newest(AT + 1, 9) == []
+    assert [each["text"] for each in after.latest_changes(0.0, 9)] == ["app: 10.0.0.2:80 added"]
+    assert after.latest_changes(AT + 1, 9) == []
 
 
 @pytest.mark.parametrize("torn", ['{"at":1,"text":"cut o', "7", '{"at":1}'])
@@ -167,14 +174,14 @@ def test_line_truncated_by_a_full_disk_does_not_affect_others(
     """Earlier versions appended the next record to the same line."""
     (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
     after = ChangeHistory(tmp_path, group.registry, lambda: AT)
-    after.read()
-    after.note("note", "first")
-    after.write()
+    after.load()
+    after.record("note", "first")
+    after.flush()
     again = ChangeHistory(tmp_path, group.registry, lambda: AT)
-    again.read()
-    again.note("note", "second")
+    again.load()
+    again.record("note", "second")
 
-    assert [each["text"] for each in again.newest(0.0, 9)] == ["first", "second"]
+    assert [each["text"] for each in again.latest_changes(0.0, 9)] == ["first", "second"]
 
 
 def test_failed_write_leaves_the_next_line_intact(
@@ -185,25 +192,25 @@ def test_failed_write_leaves_the_next_line_intact(
             (tmp_path / CHANGES_FILE).write_bytes(data[:20])
             return 20
 
-    group.history.note("note", "lost")
-    monkeypatch.setattr(changes, "open", lambda *_, **__: Full(), raising=False)
-    group.history.write()
+    group.history.record("note", "lost")
+    monkeypatch.setattr(change_history, "open", lambda *_, **__: Full(), raising=False)
+    group.history.flush()
     monkeypatch.undo()
-    group.history.note("note", "kept")
-    group.history.write()
+    group.history.record("note", "kept")
+    group.history.flush()
 
     after = ChangeHistory(tmp_path, group.registry, lambda: AT)
-    after.read()
-    assert [each["text"] for each in after.newest(0.0, 9)] == ["kept"]
+    after.load()
+    assert [each["text"] for each in after.latest_changes(0.0, 9)] == ["kept"]
 
 
 def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path) -> None:
     """A thread writes while the event loop may already hold the list."""
     unwritten = group.history._unwritten
-    group.history.note("note", "first")
-    group.history.write()
+    group.history.record("note", "first")
+    group.history.flush()
     unwritten.append(f'{{"at":{AT},"text":"second","undo":null}}\n'.encode())
-    group.history.write()
+    group.history.flush()
 
     assert (tmp_path / CHANGES_FILE).read_text().count("\n") == 2
 
@@ -211,10 +218,10 @@ def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path)
 def test_file_size_is_limited(
     group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "KEPT_BYTES_MAX", 2_000)
+    monkeypatch.setattr(change_history, "HISTORY_BYTES_MAX", 2_000)
     for number in range(100):
-        group.history.note("note", f"number {number}")
-        group.history.write()
+        group.history.record("note", f"number {number}")
+        group.history.flush()
 
     assert (tmp_path / CHANGES_FILE).stat().st_size <= 4_000 + 200
     assert group.told()[-1]["text"] == "number 99"
@@ -228,18 +235,18 @@ def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
 
 
 def test_changes_in_instance_state_are_recorded() -> None:
-    before = WatchedFacts("a", "", {"a.example": 1.0}, {})
+    before = PolledState("a", "", {"a.example": 1.0}, {})
     now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
-    assert [text for _, text in differences(before, now)] == [
+    assert [text for _, text in diff_states(before, now)] == [
         "the cluster leader is now b; the previous leader was a",
         "not ready: stopping",
         "loaded a new certificate for a.example",
     ]
     forced = replace_in(before, forced={"app": {KEY: "down"}})
-    [(kind, text)] = differences(before, forced)
+    [(kind, text)] = diff_states(before, forced)
     assert (kind, text) == ("forced", f"app: {KEY} is forced down on this instance only")
-    assert "no longer forced" in dict(differences(forced, before))["forced"]
+    assert "no longer forced" in dict(diff_states(forced, before))["forced"]
 
 
-def replace_in(picture: WatchedFacts, **more: Any) -> WatchedFacts:
+def replace_in(picture: PolledState, **more: Any) -> PolledState:
     return picture._replace(**more)

@@ -13,13 +13,13 @@ import pytest
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.control.controller import Controller
-from lb.control.publisher import Publisher
-from lb.health.overrides import Overrides
-from lb.health.probe import Subject
-from lb.health.prober import Subjects
+from lb.control.publisher import SnapshotPublisher
+from lb.health.overrides import BackendOverrides
+from lb.health.probe import ProbeTarget
+from lb.health.prober import ProbeTargets
 from lb.ipc.channel import make_channel
-from lb.ipc.config_snapshot import Composer
-from lb.registry import By, Fields, PutBackend, Registry, UpstreamEntry, apply
+from lb.ipc.config_snapshot import SnapshotBuilder
+from lb.registry import Actor, BackendFields, PutBackend, Registry, UpstreamEntry, apply
 from lb.telemetry.metrics import create_memory
 
 CONFIG = '[upstream.app]\nbackends = []\nhealth = { type = "tcp" }\n'
@@ -34,25 +34,25 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     loaded = load(str(tmp_path / "lb.toml"), {})
     probed: list[str] = []
 
-    def update(subjects: Iterable[Subject]) -> None:
+    def update(subjects: Iterable[ProbeTarget]) -> None:
         probed[:] = [each.address for each in subjects]
 
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._in_force = SimpleNamespace(loaded=loaded, generation=1)
+    controller._active = SimpleNamespace(loaded=loaded, generation=1)
     controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
-    controller._subjects = Subjects()
+    controller._targets = ProbeTargets()
     controller._prober = SimpleNamespace(update=update, verdicts={})
     controller._ejections = SimpleNamespace(backends_changed=list, ejections={})
     controller._admins = SimpleNamespace(current=())
-    controller._overrides = Overrides(lambda: None)
+    controller._overrides = BackendOverrides(lambda: None)
     controller._isolation = SimpleNamespace(why="")
     registry = Registry("x", upstreams={"app": UpstreamEntry(0)})
     controller._group = SimpleNamespace(registry=registry, instances=1)
-    controller._to_publish()
-    put = PutBackend(upstream="app", by=By(), at=1.0, key="10.0.0.1:80", fields=Fields())
+    controller._sources_to_publish()
+    put = PutBackend(upstream="app", by=Actor(), at=1.0, key="10.0.0.1:80", fields=BackendFields())
     controller._group.registry, _ = apply(registry, put)
-    controller._to_publish()
+    controller._sources_to_publish()
 
     assert probed == ["10.0.0.1:80"]
 
@@ -68,7 +68,7 @@ async def test_reload_ends_even_after_an_internal_error() -> None:
     controller._supervisor = SimpleNamespace(reloading=list, reloaded=told.append)
     controller._reloader = SimpleNamespace(reload=reload)
     with pytest.raises(KeyError):
-        await controller.reload(By(), dry_run=False, force=False)
+        await controller.reload(Actor(), dry_run=False, force=False)
 
     assert told == ["internal error; see the log for details"]
 
@@ -87,13 +87,13 @@ async def test_uptime_is_correct_after_the_clock_is_set(
 async def test_counter_threads_do_not_modify_snapshot_sources() -> None:
     """Regression: after an upgrade, each thread imported health results and could lose others."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._in_force = SimpleNamespace(loaded=SimpleNamespace(config=Config()))
+    controller._active = SimpleNamespace(loaded=SimpleNamespace(config=Config()))
     controller._group = SimpleNamespace(registry=Registry("x"))
     found: list[float] = []
 
     async def work() -> None:
-        controller._supervisor.take_metrics({"slots": [-1]}, [create_memory()])
-        reading = await asyncio.to_thread(controller._supervisor.reading().anew)
+        controller._supervisor.on_metrics({"slots": [-1]}, [create_memory()])
+        reading = await asyncio.to_thread(controller._supervisor.reading().new_snapshot)
         found.append(reading.total("lb_requests_total"))
 
     controller._work = work
@@ -108,12 +108,12 @@ async def test_closed_controller_builds_no_worker_snapshot() -> None:
     asked: list[str] = []
 
     async def late() -> None:
-        publisher.touch()
+        publisher.schedule_publish()
 
     def sources() -> Any:
         asked.append("the config snapshot's sources")
 
-    publisher = Publisher(Composer("a", "lb"), sources, keep=print)
+    publisher = SnapshotPublisher(SnapshotBuilder("a", "lb"), sources, save=print)
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._begun = True
     controller._publisher = publisher

@@ -12,36 +12,36 @@ import pytest
 
 from lb.admin.middleware import wall_time
 from lb.config.diagnostics import ConfigErrors, Problem
-from lb.config.load import Loaded, load
+from lb.config.load import LoadedConfig, load
 from lb.config.schema import Config
-from lb.control.file_watcher import INTERVAL, LOOKS_TILL_AGAIN, FileWatcher
+from lb.control.file_watcher import POLL_S, RETRY_POLLS, FileWatcher
 from lb.errors import OperatorError
 
 
-def loaded_of(path: Path, text: str) -> Loaded:
-    return Loaded(Config(), (str(path),), sha256(text.encode()).hexdigest())
+def loaded_of(path: Path, text: str) -> LoadedConfig:
+    return LoadedConfig(Config(), (str(path),), sha256(text.encode()).hexdigest())
 
 
 class Scene:
     """One file, its watcher, and the recorded notifications and actions."""
 
-    def __init__(self, path: Path, interval: float = INTERVAL) -> None:
+    def __init__(self, path: Path, interval: float = POLL_S) -> None:
         self.path = path
-        self.judged = 0
+        self.validations = 0
         self.stands_still = False
         self.lacks = ""
         self.port_in_use = False
         self.told: list[str] = []
-        self.watcher = FileWatcher(self.judge, self.on_change, wall_time, interval)
+        self.watcher = FileWatcher(self.validate, self.on_change, wall_time, interval)
 
-    def read(self) -> Loaded:
+    def read(self) -> LoadedConfig:
         text = self.path.read_text()
         if "wrong" in text:
             raise ConfigErrors([Problem(self.path.name, 0, 0, "this is wrong")])
         return loaded_of(self.path, text)
 
-    async def judge(self) -> Loaded:
-        self.judged += 1
+    async def validate(self) -> LoadedConfig:
+        self.validations += 1
         if self.stands_still:
             raise OperatorError("lb.toml was not parsed within 30 s")
         if self.lacks:
@@ -54,15 +54,15 @@ class Scene:
             raise OperatorError("127.0.0.1:80 is in use")
 
     def follow(self) -> None:
-        self.watcher.follow(self.read())
+        self.watcher.track_config(self.read())
 
     def follow_text(self, text: str) -> None:
-        self.watcher.follow(loaded_of(self.path, text))
+        self.watcher.track_config(loaded_of(self.path, text))
 
     async def rest(self) -> str:
         """Poll until stable: once to see the change, and once to see that it has settled."""
-        await self.watcher.look()
-        await self.watcher.look()
+        await self.watcher.poll()
+        await self.watcher.poll()
         return self.watcher.on_disk
 
 
@@ -78,26 +78,26 @@ def scene(tmp_path: Path) -> Scene:
 async def test_unchanged_files_are_validated_once(scene: Scene) -> None:
     for _ in range(3):
         assert await scene.rest() == "same"
-    assert scene.judged == 1
+    assert scene.validations == 1
     assert scene.told == []
 
 
 async def test_applied_config_is_not_validated_again(scene: Scene) -> None:
     scene.path.write_text("two!")
-    read = await scene.watcher.read()
-    scene.watcher.follow(read)
+    read = await scene.watcher.read_config()
+    scene.watcher.track_config(read)
     assert await scene.rest() == "same"
-    assert scene.judged == 1
+    assert scene.validations == 1
 
-    read = await scene.watcher.read()
+    read = await scene.watcher.read_config()
     scene.path.write_text("three")
-    scene.watcher.follow(read)
+    scene.watcher.track_config(read)
     assert await scene.rest() == "changed"
 
 
 async def test_config_read_but_not_applied_counts_as_changed(scene: Scene) -> None:
     scene.path.write_text("two!")
-    await scene.watcher.read()
+    await scene.watcher.read_config()
     scene.follow_text("one")
     assert await scene.rest() == "changed"
 
@@ -111,8 +111,8 @@ async def test_changed_file_is_reported_once(scene: Scene) -> None:
 
 async def test_undone_config_shows_as_changed_but_is_not_reapplied(scene: Scene) -> None:
     scene.path.write_text("a mistake")
-    read = await scene.watcher.read()
-    scene.watcher.follow(loaded_of(scene.path, "one"), undone=read.digest)
+    read = await scene.watcher.read_config()
+    scene.watcher.track_config(loaded_of(scene.path, "one"), undone=read.digest)
     assert await scene.rest() == "changed"
     assert scene.told == []
     scene.path.write_text("the cure")
@@ -124,8 +124,8 @@ async def test_a_file_still_being_written_is_left_alone(scene: Scene) -> None:
     await scene.rest()
     for length in range(2, 6):
         scene.path.write_text("x" * length)
-        await scene.watcher.look()
-    assert scene.judged == 1
+        await scene.watcher.poll()
+    assert scene.validations == 1
     assert await scene.rest() == "changed"
 
 
@@ -142,10 +142,10 @@ async def test_certificate_added_later_makes_the_config_valid(scene: Scene) -> N
     scene.path.write_text("two!")
     assert await scene.rest() == "invalid: lb.toml: example.pem: no such file"
     scene.lacks = ""
-    for _ in range(LOOKS_TILL_AGAIN):
-        await scene.watcher.look()
+    for _ in range(RETRY_POLLS):
+        await scene.watcher.poll()
     assert scene.watcher.on_disk == "changed"
-    assert scene.judged == 2
+    assert scene.validations == 2
 
 
 async def test_machine_pause_does_not_affect_the_file_state(scene: Scene) -> None:
@@ -153,10 +153,10 @@ async def test_machine_pause_does_not_affect_the_file_state(scene: Scene) -> Non
     scene.stands_still = True
     assert await scene.rest() == "unknown: lb.toml was not parsed within 30 s"
     scene.stands_still = False
-    for _ in range(LOOKS_TILL_AGAIN):
-        await scene.watcher.look()
+    for _ in range(RETRY_POLLS):
+        await scene.watcher.poll()
     assert scene.watcher.on_disk == "changed"
-    assert scene.judged == 2
+    assert scene.validations == 2
     assert scene.told == ["changed"]
 
 
@@ -165,8 +165,8 @@ async def test_config_that_failed_to_apply_is_retried(scene: Scene) -> None:
     scene.port_in_use = True
     assert await scene.rest() == "changed"
     scene.port_in_use = False
-    for _ in range(3 * LOOKS_TILL_AGAIN):
-        await scene.watcher.look()
+    for _ in range(3 * RETRY_POLLS):
+        await scene.watcher.poll()
     assert scene.told == ["changed", "changed"]
 
 
@@ -193,10 +193,10 @@ async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
     scene.read = lambda: load(str(path), {})  # type: ignore[method-assign]
     scene.follow()
     assert await scene.rest() == "same"
-    assert scene.judged == 1
+    assert scene.validations == 1
     (token.parent / "another.token").write_text("b" * 32)
     assert await scene.rest() == "same"
-    assert scene.judged == 1, "that directory is not watched"
+    assert scene.validations == 1, "that directory is not watched"
     token.write_text("c" * 32)
     assert await scene.rest() == "changed"
     assert scene.told == ["changed"]
@@ -214,11 +214,11 @@ async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
     scene.read = lambda: load(str(path), {})  # type: ignore[method-assign]
     loaded = scene.read()
     before = replace(loaded, digest=loaded.digest.partition(".")[0])
-    scene.watcher.follow(before)
+    scene.watcher.track_config(before)
     assert await scene.rest() == "same"
 
     path.write_text(path.read_text() + "# Another.\n")
-    scene.watcher.follow(before, undone=scene.read().digest.partition(".")[0])
+    scene.watcher.track_config(before, undone=scene.read().digest.partition(".")[0])
     assert await scene.rest() == "changed"
     assert scene.told == [], "this version was rolled back"
 
@@ -256,12 +256,12 @@ async def test_reloaded_file_counts_as_unchanged(scene: Scene) -> None:
 async def test_change_between_reading_and_watching_is_detected(scene: Scene) -> None:
     read = scene.read()
     scene.path.write_text("two")
-    scene.watcher.follow(read)
+    scene.watcher.track_config(read)
     assert await scene.rest() == "changed"
 
 
 async def test_deleted_file_is_validated(scene: Scene) -> None:
-    async def gone() -> Loaded:
+    async def gone() -> LoadedConfig:
         raise ConfigErrors([Problem("lb.toml", 0, 0, "no such file")])
 
     scene.watcher = FileWatcher(gone, scene.on_change, wall_time)
@@ -275,7 +275,7 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
     path.write_text("0")
     scene = Scene(path, interval=0.5)
     scene.follow()
-    resting = asyncio.create_task(scene.watcher.rest())
+    resting = asyncio.create_task(scene.watcher.wait_until_stable())
     for piece in range(1, 8):
         if (await asyncio.wait({resting}, timeout=0.1))[0]:
             break  # If the machine paused, the writer paused too.
@@ -285,6 +285,6 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
     took = []
     for _ in range(5):
         again = asyncio.get_running_loop().time()
-        await scene.watcher.rest()
+        await scene.watcher.wait_until_stable()
         took.append(asyncio.get_running_loop().time() - again)
     assert min(took) < 0.5, "it rests already"

@@ -15,29 +15,29 @@ from typing import Any
 
 import pytest
 
-from config.harness import SMALLEST, Folder
-from e2e.harness import alive, until
+from config.harness import SMALLEST, ConfigDir
+from e2e.harness import is_alive, until
 from lb.config.load import ConfigErrors, load
 from lb.control import parser_client as module
-from lb.control.parser_client import Parser, ParserProcess
-from lb.control.parser_process import ForkedParser, ask, forked
-from lb.errors import OperatorError, OurError
+from lb.control.parser_client import ParserClient, ParserProcess
+from lb.control.parser_process import ForkedParser, fork_parser, send_parse_request
+from lb.errors import InternalError, OperatorError
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(tmp_path)
-    return Folder(tmp_path)
+    return ConfigDir(tmp_path)
 
 
 @asynccontextmanager
 async def parsing(
     path: str = "lb.toml", first: ParserProcess | None = None
-) -> AsyncIterator[Parser]:
-    made = Parser(path, first)
+) -> AsyncIterator[ParserClient]:
+    made = ParserClient(path, first)
     try:
         yield made
     finally:
@@ -52,7 +52,7 @@ def parse_once() -> Any:
     return asyncio.run(once())
 
 
-def pid_of(parser: Parser) -> int:
+def pid_of(parser: ParserClient) -> int:
     assert parser._process is not None
     return parser._process.pid
 
@@ -62,12 +62,12 @@ def kill(pid: int) -> None:
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
-def test_result_equals_that_of_load(folder: Folder) -> None:
+def test_result_equals_that_of_load(folder: ConfigDir) -> None:
     folder.write(SMALLEST + "[upstream.b]\nhealth = { path = '/h', interval = '250ms' }\n")
     assert parse_once() == load("lb.toml", os.environ)
 
 
-def test_identical_config_returns_the_same_object(folder: Folder) -> None:
+def test_identical_config_returns_the_same_object(folder: ConfigDir) -> None:
     async def thrice() -> None:
         async with parsing() as parser:
             folder.write(SMALLEST)
@@ -83,7 +83,7 @@ def test_identical_config_returns_the_same_object(folder: Folder) -> None:
     asyncio.run(thrice())
 
 
-def test_errors_are_returned_intact(folder: Folder) -> None:
+def test_errors_are_returned_intact(folder: ConfigDir) -> None:
     folder.write("x = 1\n" * 1 + "[listener.a]\n" + "".join(f"k{n} = 1\n" for n in range(200)))
     with pytest.raises(ConfigErrors) as there:
         load("lb.toml", {})
@@ -95,7 +95,7 @@ def test_errors_are_returned_intact(folder: Folder) -> None:
     assert str(here.value) == str(there.value)
 
 
-async def test_one_process_parses_all_configs(folder: Folder) -> None:
+async def test_one_process_parses_all_configs(folder: ConfigDir) -> None:
     async with parsing() as parser:
         folder.write(SMALLEST)
         await parser.parse()
@@ -110,7 +110,7 @@ async def test_one_process_parses_all_configs(folder: Folder) -> None:
         assert pid_of(parser) == first
 
 
-async def test_killed_parser_is_replaced(folder: Folder) -> None:
+async def test_killed_parser_is_replaced(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
@@ -120,7 +120,7 @@ async def test_killed_parser_is_replaced(folder: Folder) -> None:
         assert pid_of(parser) != first
 
 
-async def test_parser_killed_while_parsing_fails_once(folder: Folder) -> None:
+async def test_parser_killed_while_parsing_fails_once(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
@@ -128,43 +128,43 @@ async def test_parser_killed_while_parsing_fails_once(folder: Folder) -> None:
         task = asyncio.ensure_future(parser.parse())
         await asyncio.sleep(0)
         os.kill(pid_of(parser), signal.SIGKILL)
-        with pytest.raises(OurError, match="died: no error output"):
+        with pytest.raises(InternalError, match="died: no error output"):
             await task
         await parser.parse()
 
 
 def test_parser_startup_failure_is_reported(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder.write(SMALLEST)
     folder.write("raise SystemExit('no lb here')", "lb/__init__.py")
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
 
-    with pytest.raises(OurError, match="no lb here"):
+    with pytest.raises(InternalError, match="no lb here"):
         parse_once()
 
 
-def test_plugin_that_exits_the_parser_is_reported(folder: Folder) -> None:
+def test_plugin_that_exits_the_parser_is_reported(folder: ConfigDir) -> None:
     code = "from lb.plugin import Plugin\nimport os\nprint('bye', flush=True)\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
     folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
-    with pytest.raises(OurError, match="died: bye"):
+    with pytest.raises(InternalError, match="died: bye"):
         parse_once()
 
 
-def test_error_includes_the_end_of_the_parser_output(folder: Folder) -> None:
+def test_error_includes_the_end_of_the_parser_output(folder: ConfigDir) -> None:
     code = "print('x' * 100_000, flush=True)\nprint('bye', flush=True)\nimport os\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
     folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
-    with pytest.raises(OurError, match="xxx\nbye"):
+    with pytest.raises(InternalError, match="xxx\nbye"):
         parse_once()
 
 
-def test_blocking_plugin_code_ends_with_its_parser(folder: Folder) -> None:
+def test_blocking_plugin_code_ends_with_its_parser(folder: ConfigDir) -> None:
     code = "import os, signal\nprint(os.getpid(), file=open('pid', 'w'), flush=True)\n"
     code += "assert not os.read(0, 1)\nsignal.pause()\n"
     (folder.path / "plugins").mkdir()
@@ -179,10 +179,12 @@ def test_blocking_plugin_code_ends_with_its_parser(folder: Folder) -> None:
         first.wait()
         first.stdin.close()
         first.stdout.close()
-    until(lambda: not alive(pid), "its end")
+    until(lambda: not is_alive(pid), "its end")
 
 
-def test_parser_spawn_failure_is_reported(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parser_spawn_failure_is_reported(
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
@@ -191,34 +193,34 @@ def test_parser_spawn_failure_is_reported(folder: Folder, monkeypatch: pytest.Mo
 
 
 def test_parser_from_another_build_is_rejected(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder.write(SMALLEST)
-    monkeypatch.setattr(module, "BUILD", "another")
+    monkeypatch.setattr(module, "BUILD_ID", "another")
 
     with pytest.raises(OperatorError, match="differs from the running version"):
         parse_once()
 
 
-def test_hanging_parser_times_out(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_parser_times_out(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write("import signal; signal.pause()", "lb/__init__.py")
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
-    monkeypatch.setattr(module, "PARSE_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(module, "PARSE_TIMEOUT_S", 0.2)
 
     with pytest.raises(OperatorError, match="timed out after"):
         parse_once()
 
 
-async def test_parser_runs_at_a_lower_priority(folder: Folder) -> None:
+async def test_parser_runs_at_a_lower_priority(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     ours = os.getpriority(os.PRIO_PROCESS, 0)
     async with parsing() as parser:
         await parser.parse()
         theirs = os.getpriority(os.PRIO_PROCESS, pid_of(parser))
-        assert theirs == min(ours + module.NICER, 19)
+        assert theirs == min(ours + module.NICE_INCREMENT, 19)
 
 
-async def test_event_loop_runs_during_parsing(folder: Folder) -> None:
+async def test_event_loop_runs_during_parsing(folder: ConfigDir) -> None:
     folder.write("import signal; signal.pause()", "lb/__init__.py")
     async with parsing() as parser:
         task = asyncio.ensure_future(parser.parse())
@@ -231,12 +233,12 @@ async def test_event_loop_runs_during_parsing(folder: Folder) -> None:
 
 def forked_and_asked(path: str = "lb.toml") -> ForkedParser:
     """Start a parser as the controller does; see lb.control.__main__."""
-    first = forked()
-    ask(first.stdin, path)
+    first = fork_parser()
+    send_parse_request(first.stdin, path)
     return first
 
 
-async def test_first_parser_is_a_fork_that_parses_in_advance(folder: Folder) -> None:
+async def test_first_parser_is_a_fork_that_parses_in_advance(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     first = forked_and_asked()
     assert select.select([first.stdout], [], [], 10)[0]  # It has read the file by now.
@@ -248,7 +250,7 @@ async def test_first_parser_is_a_fork_that_parses_in_advance(folder: Folder) -> 
 
 
 async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(
-    folder: Folder,
+    folder: ConfigDir,
 ) -> None:
     folder.write("oops")
     first = forked_and_asked()
@@ -259,7 +261,7 @@ async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(
         assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
 
 
-async def test_dead_fork_is_replaced_by_a_new_process(folder: Folder) -> None:
+async def test_dead_fork_is_replaced_by_a_new_process(folder: ConfigDir) -> None:
     folder.write(SMALLEST)
     first = forked_and_asked()
     async with parsing(first=first) as parser:
@@ -269,7 +271,7 @@ async def test_dead_fork_is_replaced_by_a_new_process(folder: Folder) -> None:
         assert pid_of(parser) != first.pid
 
 
-def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: Folder) -> None:
+def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: ConfigDir) -> None:
     ours, theirs = socket.socketpair()
     first = forked_and_asked()
     try:

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from lb.config.schema import Config
-from lb.control.publisher import UNLIVE_MAX, Publisher
+from lb.control.publisher import UNACKED_MAX, SnapshotPublisher
 from lb.ipc.config_snapshot import (
-    Assembly,
-    Composer,
-    Edition,
-    EditionChange,
-    Sources,
+    ConfigSnapshot,
+    SnapshotAssembler,
+    SnapshotBuilder,
+    SnapshotDelta,
+    SnapshotInputs,
     digest,
     unpack,
 )
@@ -42,9 +42,9 @@ class Worker:
 
     def __init__(self, on_live: Callable[[int], None] | None = None) -> None:
         self.on_live = on_live
-        self.assembly = Assembly()
+        self.assembly = SnapshotAssembler()
         self.frames: list[tuple[str, str | int]] = []
-        self.changes: list[EditionChange] = []
+        self.changes: list[SnapshotDelta] = []
 
     def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
         if kind == "part":
@@ -66,12 +66,12 @@ class Worker:
 class House:
     """A publisher and its collaborators."""
 
-    def __init__(self, config: Config, last: Edition | None = None) -> None:
-        self.sources = Sources(config, Registry("r"))
-        self.kept: list[Edition] = []
+    def __init__(self, config: Config, last: ConfigSnapshot | None = None) -> None:
+        self.sources = SnapshotInputs(config, Registry("r"))
+        self.kept: list[ConfigSnapshot] = []
         self.extra: Mapping[str, bytes] = {}
-        self.publisher = Publisher(
-            Composer("n", "lb-00000000"),
+        self.publisher = SnapshotPublisher(
+            SnapshotBuilder("n", "lb-00000000"),
             lambda: self.sources,
             lambda number, packed: self.kept.append(unpack(packed)),
             lambda: self.extra,
@@ -80,14 +80,14 @@ class House:
 
     def change(self, **fields: Any) -> None:
         was = self.sources
-        self.sources = Sources(
+        self.sources = SnapshotInputs(
             config=fields.get("config", was.config),
             registry=fields.get("registry", was.registry),
-            verdicts=fields.get("verdicts", was.verdicts),
+            health=fields.get("verdicts", was.health),
             resolved=fields.get("resolved", was.resolved),
         )
 
-    def verdict(self, health: Health) -> None:
+    def set_health(self, health: Health) -> None:
         self.change(verdicts={"app": {"10.0.0.1:80": health}})
 
 
@@ -95,7 +95,7 @@ async def test_one_exception_does_not_stop_publishing() -> None:
     house = House(config_of("10.0.0.1:80"))
     sources, asked = house.sources, list[str]()
 
-    def fails_once() -> Sources:
+    def fails_once() -> SnapshotInputs:
         asked.append("the config snapshot's sources")
         if len(asked) == 1:
             raise KeyError("a bug")
@@ -105,7 +105,7 @@ async def test_one_exception_does_not_stop_publishing() -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     async with asyncio.timeout(10):
         while not house.kept:
-            house.publisher.touch()
+            house.publisher.schedule_publish()
             await asyncio.sleep(0)
     house.publisher.close()
     assert len(asked) == 2
@@ -127,13 +127,13 @@ async def test_a_new_worker_gets_every_part_and_then_the_commit() -> None:
 async def test_only_what_changed_is_sent() -> None:
     house, worker = House(config_of("10.0.0.1:80", api=["10.0.0.2:80"])), Worker()
     house.publisher.attach(0, worker.send)
-    house.publisher.on_live(0, 1)
+    house.publisher.on_ack(0, 1)
     worker.read()
-    house.verdict(Health.HEALTHY)
+    house.set_health(Health.HEALTHY)
     house.publisher.publish()
     assert worker.read() == [("part", "verdicts"), ("commit", 2)]
     house.change(config=config_of("10.0.0.1:80", "10.0.0.9:80"))
-    house.publisher.on_live(0, 2)
+    house.publisher.on_ack(0, 2)
     house.publisher.publish()
     assert worker.read() == [
         ("gone", "upstream/api/0"),
@@ -169,14 +169,14 @@ async def test_change_invisible_to_workers_is_saved_for_the_next_controller() ->
 
 async def test_changes_close_together_share_one_snapshot() -> None:
     house = House(config_of("10.0.0.1:80"))
-    worker = Worker(lambda number: house.publisher.on_live(0, number))
+    worker = Worker(lambda number: house.publisher.on_ack(0, number))
     house.publisher.attach(0, worker.send)
-    assert await house.publisher.wait_live(1, 30) == set()
+    assert await house.publisher.wait_acked(1, 30) == set()
     for health in (Health.HEALTHY, Health.UNHEALTHY, Health.HEALTHY, Health.UNHEALTHY):
-        house.verdict(health)
-        house.publisher.touch()
-    assert await house.publisher.wait_live(2, 30) == set()
-    assert worker.changes[-1].verdicts == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
+        house.set_health(health)
+        house.publisher.schedule_publish()
+    assert await house.publisher.wait_acked(2, 30) == set()
+    assert worker.changes[-1].health == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
     assert [change.number for change in worker.changes] == [1, 2]
 
 
@@ -184,23 +184,23 @@ async def test_slow_worker_gets_only_the_newest_snapshot() -> None:
     house, slow, quick = House(config_of("10.0.0.1:80")), Worker(), Worker()
     house.publisher.attach(0, slow.send)
     house.publisher.attach(1, quick.send)
-    house.publisher.on_live(1, 1)
+    house.publisher.on_ack(1, 1)
     for turn in range(10):
-        house.verdict(Health.HEALTHY if turn % 2 else Health.UNHEALTHY)
-        house.publisher.on_live(1, house.publisher.publish().number)
-    assert [change.number for change in slow.changes] == list(range(1, UNLIVE_MAX + 1))
+        house.set_health(Health.HEALTHY if turn % 2 else Health.UNHEALTHY)
+        house.publisher.on_ack(1, house.publisher.publish().number)
+    assert [change.number for change in slow.changes] == list(range(1, UNACKED_MAX + 1))
     assert [change.number for change in quick.changes] == list(range(1, 12))
-    assert house.publisher.behind(11) == {0}
-    house.publisher.on_live(0, 1)
+    assert house.publisher.lagging_slots(11) == {0}
+    house.publisher.on_ack(0, 1)
     assert slow.changes[-1].number == 11
-    assert slow.changes[-1].verdicts == quick.changes[-1].verdicts
+    assert slow.changes[-1].health == quick.changes[-1].health
 
 
 async def test_reconnecting_worker_gets_only_missing_parts() -> None:
     house, before, after = House(config_of("10.0.0.1:80")), Worker(), Worker()
     house.publisher.attach(0, before.send)
     house.publisher.detach(0)
-    house.verdict(Health.HEALTHY)
+    house.set_health(Health.HEALTHY)
     house.publisher.publish()
     after.assembly.load(house.kept[0])
     after.assembly.put("upstream/old/0", house.kept[0].parts["upstream/app/0"])
@@ -210,12 +210,12 @@ async def test_reconnecting_worker_gets_only_missing_parts() -> None:
         ("part", "verdicts"),
         ("commit", 2),
     ]
-    parts = house.publisher.edition.for_workers()
+    parts = house.publisher.snapshot.worker_parts()
     assert after.assembly.digests == {name: digest(body) for name, body in parts.items()}
 
 
 async def test_numbering_continues_from_the_previous_controller() -> None:
-    last = Edition(41, 0, {})
+    last = ConfigSnapshot(41, 0, {})
     house, worker = House(config_of("10.0.0.1:80"), last), Worker()
     house.publisher.attach(0, worker.send)
     assert worker.changes[0].number == 42
@@ -231,13 +231,13 @@ async def test_caller_can_wait_for_workers() -> None:
     publisher = house.publisher
     publisher.attach(0, Worker().send)
     publisher.attach(1, Worker().send)
-    assert await publisher.wait_live(1, 0.01) == {0, 1}
+    assert await publisher.wait_acked(1, 0.01) == {0, 1}
 
     async def become_live() -> None:
-        publisher.on_live(0, 1)
-        publisher.on_live(1, 1)
+        publisher.on_ack(0, 1)
+        publisher.on_ack(1, 1)
 
-    behind, _ = await asyncio.gather(publisher.wait_live(1, 30), become_live())
+    behind, _ = await asyncio.gather(publisher.wait_acked(1, 30), become_live())
     assert behind == set()
 
 
@@ -246,12 +246,12 @@ async def test_disconnected_worker_is_not_awaited() -> None:
     publisher = house.publisher
     publisher.attach(0, Worker().send)
     publisher.attach(1, Worker().send)
-    publisher.on_live(0, 1)
+    publisher.on_ack(0, 1)
 
     async def leave() -> None:
         publisher.detach(1)
 
-    behind, _ = await asyncio.gather(publisher.wait_live(1, 30), leave())
+    behind, _ = await asyncio.gather(publisher.wait_acked(1, 30), leave())
     assert behind == set()
 
 
@@ -264,24 +264,24 @@ async def test_write_beyond_the_waiter_limit_is_still_committed(
     house.publisher.attach(0, Worker().send)
 
     assert await house.publisher.wait_routed(1, 30) is False
-    assert await house.publisher.wait_live(1, 0.01) == {0}
+    assert await house.publisher.wait_acked(1, 0.01) == {0}
 
 
 async def test_a_revision_is_routed_once_every_worker_has_it() -> None:
     house = House(config_of("10.0.0.1:80"))
     publisher = house.publisher
     assert not await publisher.wait_routed(1, 0.01)
-    publisher.attach(0, Worker(lambda number: publisher.on_live(0, number)).send)
+    publisher.attach(0, Worker(lambda number: publisher.on_ack(0, number)).send)
     silent = Worker()
     publisher.attach(1, silent.send)
-    assert await publisher.wait_live(1, 0.01) == {1}
+    assert await publisher.wait_acked(1, 0.01) == {1}
     house.change(registry=Registry("r", revision=7))
-    publisher.touch()
+    publisher.schedule_publish()
     assert not await publisher.wait_routed(7, 0.05)
     assert silent.changes[-1].number == 2
 
     async def become_live() -> None:
-        publisher.on_live(1, 2)
+        publisher.on_ack(1, 2)
 
     routed, _ = await asyncio.gather(publisher.wait_routed(7, 5), become_live())
     assert routed
@@ -295,9 +295,9 @@ async def test_closed_publisher_releases_all_waiters() -> None:
     async def close() -> None:
         house.publisher.close()
 
-    behind, _ = await asyncio.gather(house.publisher.wait_live(1, 30), close())
+    behind, _ = await asyncio.gather(house.publisher.wait_acked(1, 30), close())
     assert behind == {0}
-    house.publisher.touch()
+    house.publisher.schedule_publish()
 
 
 async def test_only_the_newest_parts_of_a_controller_are_kept_for_the_next() -> None:

@@ -15,24 +15,23 @@ import pytest
 
 from cluster.fake_stores import FileStore
 from lb.cluster.proposals import NotStored, RefusedError
-from lb.config.load import ConfigErrors, Loaded, load
-from lb.config.rollout import InPlace
+from lb.config.load import ConfigErrors, LoadedConfig, load
+from lb.config.rollout import AppliedRollout
 from lb.config.schema import Config
 from lb.control import reloader as reloaders
-from lb.control import upstream_eviction as registry_room
-from lb.control.active_config import ConfigInForce
-from lb.control.backend_sync import FileMemory
-from lb.control.parser_client import Parser
-from lb.control.publisher import Publisher
-from lb.control.reloader import RELOADS_MAX, Parts, Reloader, keep_restart_keys
+from lb.control import upstream_eviction
+from lb.control.active_config import ActiveConfig
+from lb.control.backend_sync import LastAppliedStore
+from lb.control.parser_client import ParserClient
+from lb.control.publisher import SnapshotPublisher
+from lb.control.reloader import RELOADS_MAX, Reloader, ReloaderDeps, keep_restart_keys
 from lb.control.supervisor_client import SupervisorClient
 from lb.discovery.dns import DnsAnswer, NoSuchNameError
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError, StartError
-from lb.ipc.config_snapshot import Assembly, Composer, Sources
-from lb.registry import By, Command, PatchBackend, PutBackend, Reply
-from lb.registry import upstream_edit as draft
-from lb.registry.commands import Fields
+from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
+from lb.registry import Actor, Command, PatchBackend, PutBackend, Reply, upstream_edit
+from lb.registry.commands import BackendFields
 
 FILE = """
 [listener.web]
@@ -43,7 +42,7 @@ upstream = "app"
 backends = ["10.0.0.1:80", "10.0.0.2:80"]
 """
 
-BY = By(member="a", source="reload")
+BY = Actor(member="a", source="reload")
 
 
 class Supervisor(SupervisorClient):
@@ -54,16 +53,16 @@ class Supervisor(SupervisorClient):
         self.taken: set[str] = set()
         self.replaced: list[int] = []
 
-    async def ensure(self, addresses: Iterable[str]) -> None:
+    async def bind_listeners(self, addresses: Iterable[str]) -> None:
         wanted = set(addresses)
         if busy := wanted & self.taken:
             raise StartError(f"{busy.pop()} is in use", "stop who has it")
         self.held |= wanted
 
-    def forget(self, addresses: Iterable[str]) -> None:
+    def unbind(self, addresses: Iterable[str]) -> None:
         self.held -= set(addresses)
 
-    def replace(self, slot: int) -> None:
+    def replace_worker(self, slot: int) -> None:
         self.replaced.append(slot)
 
 
@@ -71,7 +70,7 @@ class Worker:
     """A fake worker that applies snapshots immediately unless it is unresponsive."""
 
     def __init__(self, house: House, slot: int) -> None:
-        self.assembly = Assembly()
+        self.assembly = SnapshotAssembler()
         self.silent = False
         self.upstreams: dict[str, list[str]] = {}
         self.addresses: list[str] = []
@@ -90,10 +89,10 @@ class Worker:
                     name: [each.address for each in endpoints]
                     for name, endpoints in change.upstreams.items()
                 }
-            if change.plans is not None:
-                self.addresses = [a for each in change.plans.listeners for a in each.addresses]
+            if change.config is not None:
+                self.addresses = [a for each in change.config.listeners for a in each.addresses]
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._house.publisher.on_live, self._slot, change.number)
+            loop.call_soon(self._house.publisher.on_ack, self._slot, change.number)
 
 
 class House:
@@ -113,7 +112,7 @@ class House:
     def write(self, text: str) -> None:
         self.path.write_text(text)
 
-    async def parse(self) -> Loaded:
+    async def parse(self) -> LoadedConfig:
         return load(str(self.path), {})
 
     async def ask(self) -> dict[str, dict[str, Any]]:
@@ -127,42 +126,44 @@ class House:
             raise NoSuchNameError(0, f"no such name: {host}")
         return DnsAnswer(tuple(self.names[host]), 60.0)
 
-    def sources(self) -> Sources:
+    def sources(self) -> SnapshotInputs:
         now = self.in_force
-        return Sources(
+        return SnapshotInputs(
             config=now.loaded.config,
             registry=self.store.registry,
             resolved=self.resolver.resolved,
         )
 
-    def adopt(self, in_force: ConfigInForce) -> None:
+    def adopt(self, in_force: ActiveConfig) -> None:
         self.in_force = in_force
         self.adopted.append(in_force.generation)
-        self.publisher.touch()
+        self.publisher.schedule_publish()
 
     async def begin(self) -> None:
-        self.in_force = ConfigInForce(await self.parse(), 1, str(self.path), 0.0)
+        self.in_force = ActiveConfig(await self.parse(), 1, str(self.path), 0.0)
         self.resolver = Resolver(lambda: None, self.look_up)
-        self.publisher = Publisher(Composer("a", "lb-0"), self.sources, lambda *_: None)
-        self.store.subscribe(lambda _: self.publisher.touch())
-        hands = Parts(
+        self.publisher = SnapshotPublisher(
+            SnapshotBuilder("a", "lb-0"), self.sources, lambda *_: None
+        )
+        self.store.subscribe(lambda _: self.publisher.schedule_publish())
+        hands = ReloaderDeps(
             parse=self.parse,
             prepare=self.prepare,
-            adopt=self.adopt,
+            activate=self.adopt,
             supervisor=self.supervisor,
             store=self.store,
-            memory=FileMemory.open(self.data_dir),
+            memory=LastAppliedStore.open(self.data_dir),
             publisher=self.publisher,
             resolver=self.resolver,
             wall=partial(next, self.times),  # Every command gets a distinct timestamp.
-            ask=self.ask,
+            query_members=self.ask,
             member="a",
         )
         self.reloader = Reloader(hands, self.in_force)
         await self.reloader.start()
         self.worker = Worker(self, 0)
         self.publisher.attach(0, self.worker.send)
-        await self.publisher.wait_live(1, 5)
+        await self.publisher.wait_acked(1, 5)
 
     async def end(self) -> None:
         await self.reloader.close()
@@ -204,9 +205,9 @@ async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) 
             "upstream.app.backends + 10.0.0.3:80",
         ]
         assert (reply["refused"], reply["stale"]) == ([], [])
-        assert reply["edition"] == house.publisher.live_number(0)
+        assert reply["edition"] == house.publisher.acked_number(0)
         assert "pending" not in reply
-        assert house.reloader.in_force.generation == 2
+        assert house.reloader.active.generation == 2
 
 
 async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
@@ -230,7 +231,7 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
         reply = await house.reloader.reload(BY, undo=True)
 
         assert reply["generation"] == 4
-        kept = ConfigInForce.from_part(house.in_force.part)
+        kept = ActiveConfig.from_part(house.in_force.part)
         assert kept.undone == (await house.parse()).digest
         assert house.worker.addresses == ["127.0.0.1:8080"]
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
@@ -245,8 +246,8 @@ async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
     """It would be active on this instance only, after the cluster had rolled back."""
     async with house_of(tmp_path) as house:
         house.write(FILE.replace("8080", "8081"))
-        rolled_out = replace(await house.parse(), rollout=InPlace(7, "new.toml", ""))
-        await house.reloader.take(rolled_out)
+        rolled_out = replace(await house.parse(), rollout=AppliedRollout(7, "new.toml", ""))
+        await house.reloader.apply_rollout(rolled_out)
         house.write(FILE)
         await house.reloader.reload(BY)
         with pytest.raises(RefusedError, match="or the last rollout ended"):
@@ -262,7 +263,7 @@ async def test_a_bad_file_changes_nothing(tmp_path: Path) -> None:
         with pytest.raises(ConfigErrors, match="wieght"):
             await house.reloader.reload(BY)
         assert house.adopted == []
-        assert house.reloader.in_force.generation == 1
+        assert house.reloader.active.generation == 1
         house.write(FILE)
         assert (await house.reloader.reload(BY))["generation"] == 2
 
@@ -289,7 +290,7 @@ async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
         house.supervisor.held = {"127.0.0.1:8080"}
         composes = house.sources
 
-        def fails() -> Sources:
+        def fails() -> SnapshotInputs:
             if house.in_force.generation > 1:
                 raise KeyError("a bug")
             return composes()
@@ -299,7 +300,7 @@ async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
         with pytest.raises(KeyError, match="a bug"):
             await house.reloader.reload(BY)
         assert house.adopted == [2, 1]
-        assert house.reloader.in_force.generation == 1
+        assert house.reloader.active.generation == 1
         assert house.supervisor.held == {"127.0.0.1:8080"}
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
 
@@ -307,7 +308,7 @@ async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
 async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reloaders, "LIVE_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(reloaders, "APPLY_TIMEOUT_S", 0.05)
     async with house_of(tmp_path) as house:
         silent = Worker(house, 1)
         silent.silent = True
@@ -333,7 +334,7 @@ async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(
         assert [each["upstream"] for each in reply["refused"]] == ["app"]
         assert reply["refused"][0]["reason"] == "would-empty"
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
-        assert house.reloader.in_force.loaded.config.upstream["app"].panic_threshold == 0.0
+        assert house.reloader.active.loaded.config.upstream["app"].panic_threshold == 0.0
         # The last-applied config is unchanged, so the next reload retries and force succeeds.
         assert (await house.reloader.reload(BY))["refused"]
         assert not (await house.reloader.reload(BY, force=True))["refused"]
@@ -368,7 +369,7 @@ async def test_oversized_upstream_is_rejected_and_the_rest_applies(
 async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         weight = PatchBackend(
-            upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=Fields(weight=7)
+            upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
         await house.store.propose(weight)
         house.write(FILE + 'panic_threshold = "50%"\n')
@@ -381,7 +382,7 @@ async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> 
 async def test_a_new_upstream_is_served_whatever_the_registry_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reloaders, "PENDING_AGAIN", 0.01)
+    monkeypatch.setattr(reloaders, "PENDING_RETRY_S", 0.01)
     async with house_of(tmp_path) as house:
         propose, failing = house.store.propose, [2]
 
@@ -479,7 +480,7 @@ async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path:
         for _ in range(2):
             reply = await house.reloader.reload(BY)
             assert reply["needs_restart"] == ["node.workers 2 -> 3"]
-        node = house.reloader.in_force.loaded.config.node
+        node = house.reloader.active.loaded.config.node
         assert (node.workers, node.drain_timeout) == (2, 9.0)
 
 
@@ -489,15 +490,15 @@ async def test_identical_reload_keeps_the_same_config_object(tmp_path: Path) -> 
         house.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
         loaded = await house.parse()
 
-        async def parse() -> Loaded:
+        async def parse() -> LoadedConfig:
             return loaded
 
-        house.reloader._parts = replace(house.reloader._parts, parse=parse)
+        house.reloader._deps = replace(house.reloader._deps, parse=parse)
         first = await house.reloader.reload(BY)
-        config = house.reloader.in_force.loaded.config
+        config = house.reloader.active.loaded.config
         again = await house.reloader.reload(BY)
 
-        assert house.reloader.in_force.loaded.config is config
+        assert house.reloader.active.loaded.config is config
         assert again["changed"] == []
         assert again["needs_restart"] == first["needs_restart"] != []
         assert again["generation"] == first["generation"] + 1
@@ -516,7 +517,7 @@ def test_the_restart_keys_of_a_config_are_kept(tmp_path: Path) -> None:
 async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         weight = PatchBackend(
-            upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=Fields(weight=7)
+            upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
         await house.store.propose(weight)
         foreseen = await house.reloader.sync(BY, dry_run=True)
@@ -529,7 +530,7 @@ async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
 
 async def test_the_file_is_parsed_in_a_child(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
-        parser = Parser(str(house.path))
+        parser = ParserClient(str(house.path))
         house.parse = parser.parse  # type: ignore[method-assign]
         await house.end()
         house.store = FileStore(house.data_dir)
@@ -552,7 +553,7 @@ def preview(*names: str) -> str:
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit the registry to five upstreams."""
-    for where in (draft, registry_room):
+    for where in (upstream_edit, upstream_eviction):
         monkeypatch.setattr(where, "UPSTREAMS_MAX", 5)
 
 
@@ -575,8 +576,10 @@ async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) 
 async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -> None:
     async with house_of(tmp_path, preview("theirs", "filled", "free")) as house:
         house.others = {"b": {"upstreams": ["app", "theirs"]}}
-        by = By(member="a", source="api")
-        put = PutBackend(upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=Fields())
+        by = Actor(member="a", source="api")
+        put = PutBackend(
+            upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields()
+        )
         await house.store.propose(put)
         house.write(preview("new1", "new2"))
         assert (await house.reloader.reload(BY))["refused"] == []

@@ -8,8 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from lb.control.rollouts import Rollouts
-from lb.registry import By, Command, OfferRollout, Registry, Reply, apply
+from lb.control.rollouts import RolloutManager
+from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
 from lb.registry.values import BACKENDS_MAX
 
 PATIENCE = 60.0
@@ -21,7 +21,7 @@ class Group:
     name = "a"
 
     def __init__(self) -> None:
-        offer = OfferRollout(by=By(member="a"), at=1.0, name="new", config="x", voters=("a",))
+        offer = ProposeRollout(by=Actor(member="a"), at=1.0, name="new", config="x", voters=("a",))
         self.registry, _ = apply(Registry("0" * 32), offer)
         self.on_change: Callable[[Registry], None] = lambda _: None
 
@@ -74,8 +74,8 @@ def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(
 async def offer_too_much(folder: Path) -> None:
     group, reloader = Group(), Reloader(folder)
     parts: Any = (group, reloader, Parser(), lambda: 1.0, lambda *_: None)
-    rollouts = Rollouts(*parts)
-    group.on_change = rollouts.registry_changed
+    rollouts = RolloutManager(*parts)
+    group.on_change = rollouts.on_registry_change
     running = asyncio.get_running_loop().create_task(rollouts.run())
 
     await asyncio.wait_for(reloader.letting_go.wait(), PATIENCE)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from admin_harness import MemoryStore
 
-from config.harness import Folder
-from lb.control.split_reset import end_overtaken, written_at
-from lb.registry import By, SetSplit
+from config.harness import ConfigDir
+from lb.control.split_reset import latest_mtime, reset_superseded_splits
+from lb.registry import Actor, SetSplit
 
 FILE = """
 [listener.web]
@@ -23,13 +23,13 @@ backends = ["127.0.0.1:1"]
 backends = ["127.0.0.1:2"]
 """
 OLD, NEW = FILE.format(upstream='"old"'), FILE.format(upstream='{ old = "99%", new = "1%" }')
-BY = By(token="ops")
+BY = Actor(token="ops")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.chdir(tmp_path)
-    return Folder(tmp_path)
+    return ConfigDir(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -42,14 +42,14 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
     ],
 )
 async def test_reload_ends_a_split_only_if_its_route_changed(
-    folder: Folder, before: str, after: str, written: float, stays: bool, says: str
+    folder: ConfigDir, before: str, after: str, written: float, stays: bool, says: str
 ) -> None:
     store = MemoryStore()
     split = SetSplit(route="r", shares=(("new", 1.0),), by=BY, at=100.0)
     assert (await store.propose(split)).refusal is None
 
     running = folder.load(before).config
-    told = await end_overtaken(store, running, folder.load(after), written, BY, 300.0)
+    told = await reset_superseded_splits(store, running, folder.load(after), written, BY, 300.0)
 
     assert ("r" in store.registry.splits) is stays
     assert says in " ".join(told)
@@ -59,4 +59,4 @@ async def test_reload_ends_a_split_only_if_its_route_changed(
 def test_modification_time_ignores_missing_files(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     os.utime(tmp_path / "a", (7.0, 7.0))
-    assert written_at([str(tmp_path / "a"), str(tmp_path / "gone")]) == 7.0
+    assert latest_mtime([str(tmp_path / "a"), str(tmp_path / "gone")]) == 7.0

@@ -9,9 +9,9 @@ from typing import Any, cast
 import pytest
 
 from lb.control import worker_links
-from lb.control.publisher import Publisher
+from lb.control.publisher import SnapshotPublisher
 from lb.control.worker_links import WorkerLinks
-from lb.ipc import channel as link
+from lb.ipc import channel
 
 
 class NoPublisher:
@@ -32,13 +32,15 @@ async def test_only_a_worker_that_ends_its_stream_is_replaced(
     monkeypatch: pytest.MonkeyPatch, who_ends: str
 ) -> None:
     """Regression: an upgrade killed serving workers if the controller took a second to exit."""
-    monkeypatch.setattr(worker_links, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(worker_links, "REPLACE_DELAY_S", 0.0)
     publisher, replaced = NoPublisher(), asyncio.Queue[int]()
-    links = WorkerLinks(cast("Publisher", publisher), cast("Any", None), replaced.put_nowait)
+    links = WorkerLinks(
+        cast("SnapshotPublisher", publisher), cast("Any", None), replaced.put_nowait
+    )
     ours, theirs = socket.socketpair()
     await links.open(3, ours)
     ended = asyncio.Event()
-    worker = await link.open_stream(theirs, lambda *_: None, lambda _: ended.set())
+    worker = await channel.open_stream(theirs, lambda *_: None, lambda _: ended.set())
     worker.send("hello", parts={}, number=0)
     async with asyncio.timeout(30):
         await publisher.attached.wait()

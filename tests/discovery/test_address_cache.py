@@ -8,18 +8,18 @@ import pytest
 
 from discovery.test_resolver import Changes, Names
 from lb.discovery import resolver as resolving
-from lb.discovery.address_cache import NAMES_FILE, KeptNames
+from lb.discovery.address_cache import NAMES_FILE, AddressCache
 from lb.discovery.dns import LookupFailedError
 from lb.discovery.resolver import Resolver
 
 
 def test_saved_addresses_are_read_after_a_restart(tmp_path: Path) -> None:
-    assert KeptNames(tmp_path).read() == {}
-    KeptNames(tmp_path).write({"app": ["10.0.0.1"]})
-    assert KeptNames(tmp_path).read() == {"app": ["10.0.0.1"]}
+    assert AddressCache(tmp_path).read() == {}
+    AddressCache(tmp_path).write({"app": ["10.0.0.1"]})
+    assert AddressCache(tmp_path).read() == {"app": ["10.0.0.1"]}
 
     (tmp_path / NAMES_FILE).write_bytes(b"{")
-    assert KeptNames(tmp_path).read() == {}
+    assert AddressCache(tmp_path).read() == {}
 
 
 async def test_never_resolved_name_delays_startup_temporarily(
@@ -29,9 +29,9 @@ async def test_never_resolved_name_delays_startup_temporarily(
     names.failures["silent"] = LookupFailedError(0, "no answer")
     resolver = Resolver(Changes(), names)
     resolver.watch(["known:80", "silent:80", "wrong:80"])
-    assert await resolver.first_answers(30)
+    assert await resolver.wait_first_lookups(30)
 
-    assert resolver.unanswered() == "silent", "an invalid name is not queried again"
-    monkeypatch.setattr(resolving, "FIRST_S", 0.0)
-    assert resolver.unanswered() == ""
+    assert resolver.first_unresolved() == "silent", "an invalid name is not queried again"
+    monkeypatch.setattr(resolving, "STARTUP_WAIT_S", 0.0)
+    assert resolver.first_unresolved() == ""
     await resolver.close()

@@ -49,31 +49,33 @@ def test_truncated_response_still_yields_all_addresses() -> None:
     with DnsServer() as server:
         server.cut = 20
         server.records = {("few.test.", "A"): few, ("many.test.", "A"): many}
-        assert set(ask(server, "few.test").answers) == set(few)
+        assert set(ask(server, "few.test").addresses) == set(few)
         # Without TCP, a partial result is better than none.
-        assert len(ask(server, "many.test").answers) == 20
+        assert len(ask(server, "many.test").addresses) == 20
         server.serve_tcp()
-        assert set(ask(server, "many.test").answers) == set(many)
+        assert set(ask(server, "many.test").addresses) == set(many)
 
 
 def test_firewall_blocking_tcp_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(naming, "ASK_S", 60)  # Otherwise a busy machine would report a timeout.
-    monkeypatch.setattr(naming, "ASK_ALL_S", 60)
+    monkeypatch.setattr(
+        naming, "SERVER_TIMEOUT_S", 60
+    )  # Otherwise a busy machine would report a timeout.
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 60)
     with DnsServer() as server:
-        server.cut, server.says_so = 20, True
+        server.cut, server.sets_truncated = 20, True
         server.records = {("many.test.", "A"): [f"10.0.1.{n}" for n in range(99)]}
         with pytest.raises(LookupFailedError) as caught:
             ask(server, "many.test")
         assert caught.value.strerror == "all DNS servers failed: Connection refused (TCP)"
         server.serve_tcp()
-        assert len(ask(server, "many.test").answers) == 99
+        assert len(ask(server, "many.test").addresses) == 99
 
 
 def test_server_without_edns_is_supported() -> None:
     with DnsServer() as server:
         server.old = True
         server.records = {("app.test.", "A"): ["10.0.0.1"]}
-        assert ask(server, "app.test").answers == ("10.0.0.1",)
+        assert ask(server, "app.test").addresses == ("10.0.0.1",)
 
 
 async def test_many_names_resolve_on_a_server_without_edns() -> None:
@@ -83,33 +85,33 @@ async def test_many_names_resolve_on_a_server_without_edns() -> None:
         names = [f"{number}.test" for number in range(8)]
         server.records = {(f"{name}.", "A"): ["10.0.0.1"] for name in names}
         found = await asyncio.gather(*map(DnsClient([server.address], "/nowhere"), names))
-        assert {each.answers for each in found} == {("10.0.0.1",)}
+        assert {each.addresses for each in found} == {("10.0.0.1",)}
 
 
 def test_unanswered_tcp_query_times_out_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many networks allow DNS only over UDP, and startup waits for the first results."""
-    monkeypatch.setattr(naming, "ASK_ALL_S", 30.0)
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 30.0)
     many = [f"10.0.1.{number}" for number in range(20)]
     with DnsServer() as server:
         server.serve_tcp(silent=True)
         server.records = {("many.test.", "A"): many}
         began = time.monotonic()
-        assert set(ask(server, "many.test").answers) == set(many)
-        assert time.monotonic() - began < naming.ASK_ALL_S
+        assert set(ask(server, "many.test").addresses) == set(many)
+        assert time.monotonic() - began < naming.QUERY_TIMEOUT_S
 
 
 def test_one_record_type_is_enough() -> None:
     with DnsServer() as server:
         server.records = {("six.test.", "AAAA"): ["2001:db8::1"], ("x.test.", "A"): ["10.0.0.1"]}
-        assert ask(server, "six.test").answers == ("2001:db8::1",)
-        assert ask(server, "x.test").answers == ("10.0.0.1",)
+        assert ask(server, "six.test").addresses == ("2001:db8::1",)
+        assert ask(server, "x.test").addresses == ("10.0.0.1",)
 
 
 def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: False)
     with DnsServer() as server:
         server.records = {("app.test.", "A"): ["10.0.0.1"], ("app.test.", "AAAA"): ["2001:db8::1"]}
-        assert ask(server, "app.test").answers == ("10.0.0.1",)
+        assert ask(server, "app.test").addresses == ("10.0.0.1",)
 
 
 @pytest.mark.parametrize(
@@ -124,8 +126,8 @@ def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) 
 def test_server_failures_raise_the_matching_error(
     trouble: str, kind: type[LookupFailedError], words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(naming, "ASK_S", 0.2)
-    monkeypatch.setattr(naming, "ASK_ALL_S", 0.4)
+    monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 0.4)
     with DnsServer() as server:
         server.trouble = trouble
         with pytest.raises(LookupFailedError) as caught:
@@ -145,10 +147,10 @@ def test_srv_lookup_returns_the_targets_with_the_best_priority() -> None:
             ("far.test.", "A"): ["10.0.0.9"],
         }  # fmt: skip
         found = ask(server, "srv://_http._tcp.app.test")
-        assert sorted(found.answers) == ["10.0.0.1:8001", "10.0.0.2:8001", "[2001:db8::1]:8002"]
+        assert sorted(found.addresses) == ["10.0.0.1:8001", "10.0.0.2:8001", "[2001:db8::1]:8002"]
         assert found.ttl == 9.0
         server.records["_http._tcp.app.test.", "SRV"] = ["10 5 8001 one.test.", "10 5 1 no.test."]
-        assert ask(server, "srv://_http._tcp.app.test").answers == (
+        assert ask(server, "srv://_http._tcp.app.test").addresses == (
             "10.0.0.1:8001",
             "10.0.0.2:8001",
         )
@@ -166,7 +168,7 @@ def test_large_weighted_service_needs_one_query() -> None:
         server.records = {(host, "A"): [f"10.0.1.{at}"] for at, host in enumerate(hosts)}
         server.records["_http._tcp.app.test.", "SRV"] = [f"1 1 80 {host}" for host in hosts]
         even = ask(server, "srv://_http._tcp.app.test")
-        assert len(even.answers) == 200
+        assert len(even.addresses) == 200
         assert not even.weights
         assert {kind for _, kind in server.asked} == {"SRV"}
         server.records["_http._tcp.app.test.", "SRV"] = ["1 9 80 0.test.", "1 0 80 1.test."]
@@ -179,13 +181,13 @@ async def test_hosts_file_takes_precedence_and_may_change(tmp_path: Path) -> Non
     hosts.write_text("# ours\n10.9.9.9 app.test App # one\n\nnonsense here\n::1 six.test\n")
     with DnsServer() as server:
         names = DnsClient([server.address], str(hosts))
-        assert (await names("app.test")).answers == ("10.9.9.9",)
-        assert (await names("app")).answers == ("10.9.9.9",)
-        assert (await names("six.test")).answers == ("::1",)
-        assert (await names("localhost")).answers == ("127.0.0.1",)
+        assert (await names("app.test")).addresses == ("10.9.9.9",)
+        assert (await names("app")).addresses == ("10.9.9.9",)
+        assert (await names("six.test")).addresses == ("::1",)
+        assert (await names("localhost")).addresses == ("127.0.0.1",)
         hosts.write_text("10.9.9.8 app.test\n")
         os.utime(hosts, (1, 1))
-        assert (await names("app.test")).answers == ("10.9.9.8",)
+        assert (await names("app.test")).addresses == ("10.9.9.8",)
         assert not server.asked
 
 
@@ -194,9 +196,9 @@ async def test_configured_name_servers_are_used() -> None:
         old.records = {("app.test.", "A"): ["10.0.0.1"]}
         new.records = {("app.test.", "A"): ["10.0.0.2"]}
         names = DnsClient([old.address], "/nowhere")
-        assert (await names("app.test")).answers == ("10.0.0.1",)
-        names.use([new.address])
-        assert (await names("app.test")).answers == ("10.0.0.2",)
+        assert (await names("app.test")).addresses == ("10.0.0.1",)
+        names.set_servers([new.address])
+        assert (await names("app.test")).addresses == ("10.0.0.2",)
 
 
 @pytest.mark.parametrize("said", ["nameserver ns1.example", "search a..b", "nameserver \udcff"])
@@ -211,6 +213,6 @@ async def test_invalid_line_in_the_system_file_does_not_break_lookups(
     for _ in range(2):
         with pytest.raises(LookupFailedError):
             await names("srv://_http._tcp.app.test")
-        assert (await names("127.0.0.1")).answers == ("127.0.0.1",), (
+        assert (await names("127.0.0.1")).addresses == ("127.0.0.1",), (
             "the system resolver was queried"
         )

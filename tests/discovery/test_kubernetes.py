@@ -15,7 +15,7 @@ from aiohttp import web
 from lb.config.kubernetes import Kubernetes
 from lb.discovery import kubernetes
 from lb.discovery.dns import LookupFailedError, NoSuchNameError
-from lb.discovery.kubernetes import KubernetesClient, endpoints
+from lb.discovery.kubernetes import KubernetesClient, ready_endpoints
 
 SEEN: dict[str, Any] = json.loads(Path(__file__).with_name("slices-1.34.json").read_text())
 WEB = "kubernetes://shop/web:http"
@@ -25,7 +25,7 @@ WEB = "kubernetes://shop/web:http"
 def test_slices_from_a_real_api_server_are_parsed(case: str) -> None:
     seen = SEEN[case]
 
-    assert sorted(endpoints(seen["slices"], seen["port"])) == seen["endpoints"]
+    assert sorted(ready_endpoints(seen["slices"], seen["port"])) == seen["endpoints"]
 
 
 def slice_of(name: str, *addresses: str, ready: bool = True, version: str = "7") -> dict[str, Any]:
@@ -43,9 +43,9 @@ def test_unready_and_unsupported_endpoints_are_skipped() -> None:
     other_protocol = slice_of("c", "10.0.0.3")
     other_protocol["ports"][0]["protocol"] = "UDP"
 
-    assert endpoints([hand_written, names, other_protocol], "http") == ("10.0.0.1:80",)
-    assert endpoints([slice_of("a", "10.0.0.1", ready=False)], "http") == ()
-    assert endpoints([{**slice_of("a"), "endpoints": None}], "http") == ()
+    assert ready_endpoints([hand_written, names, other_protocol], "http") == ("10.0.0.1:80",)
+    assert ready_endpoints([slice_of("a", "10.0.0.1", ready=False)], "http") == ()
+    assert ready_endpoints([{**slice_of("a"), "endpoints": None}], "http") == ()
 
 
 class Api:
@@ -80,7 +80,7 @@ class Api:
 @asynccontextmanager
 async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterator[tuple[Api, Any]]:
     """Serve a fake API, and yield it with a watcher for one service."""
-    monkeypatch.setattr(kubernetes, "LISTS_EVERY_S", 0.01)
+    monkeypatch.setattr(kubernetes, "LIST_INTERVAL_S", 0.01)
     api = Api()
     app = web.Application()
     app.router.add_get("/{path:.*}", api.answer)
@@ -91,9 +91,9 @@ async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterato
     (folder / "token").write_text("secret\n")
     client = KubernetesClient()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
-    client.use(Kubernetes(server=url, token_file=str(folder / "token")))
+    client.configure(Kubernetes(server=url, token_file=str(folder / "token")))
     try:
-        async with aclosing(client.follow(WEB)) as answers:
+        async with aclosing(client.watch_service(WEB)) as answers:
             yield api, answers
     finally:
         api.events.put_nowait(None)
@@ -177,16 +177,16 @@ async def test_missing_service_and_unreachable_server_are_reported(
         with pytest.raises(LookupFailedError, match="not a valid Kubernetes API response"):
             await anext(answers)
     client = KubernetesClient()
-    client.use(Kubernetes(server="http://127.0.0.1:1"))
+    client.configure(Kubernetes(server="http://127.0.0.1:1"))
     with pytest.raises(LookupFailedError, match="cannot query the Kubernetes API server"):
-        await anext(client.follow(WEB))
-    client.use(Kubernetes(server="https://127.0.0.1:1", token_file=str(tmp_path / "none")))
+        await anext(client.watch_service(WEB))
+    client.configure(Kubernetes(server="https://127.0.0.1:1", token_file=str(tmp_path / "none")))
     with pytest.raises(LookupFailedError, match="none: no such file"):
-        await anext(client.follow(WEB))
+        await anext(client.watch_service(WEB))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    client.use(Kubernetes())
+    client.configure(Kubernetes())
     with pytest.raises(LookupFailedError, match="not running in a Kubernetes pod"):
-        await anext(client.follow(WEB))
+        await anext(client.watch_service(WEB))
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_a_malformed_endpoint_is_skipped(bad: object) -> None:
     one, skipped = slice_of("a", "10.0.0.1", "10.0.0.2"), list[str]()
     one["endpoints"].insert(1, bad)
 
-    assert endpoints([one], "http", skipped) == ("10.0.0.1:80", "10.0.0.2:80")
+    assert ready_endpoints([one], "http", skipped) == ("10.0.0.1:80", "10.0.0.2:80")
     assert skipped == ["a malformed endpoint in a"]
 
 

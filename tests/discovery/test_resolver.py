@@ -11,7 +11,7 @@ import pytest
 from lb.config.schema import Config
 from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
-from lb.discovery.resolver import ADDRESSES_MAX, Resolver, names_of
+from lb.discovery.resolver import ADDRESSES_MAX, Resolver, names_to_resolve
 from lb.errors import OperatorError
 from lb.registry import Registry
 
@@ -61,7 +61,7 @@ async def test_names_resolve_to_endpoints_in_a_stable_order() -> None:
     names = Names(app=["10.0.0.2", "::1", "10.0.0.1", "10.0.0.2", "fe80::1%eth0"])
     resolver = Resolver(Changes(), names)
     resolver.watch(["app:80", "app:81"])
-    assert await resolver.first_answers(5)
+    assert await resolver.wait_first_lookups(5)
     assert resolver.resolved == {
         "app:80": ("10.0.0.1:80", "10.0.0.2:80", "[::1]:80"),
         "app:81": ("10.0.0.1:81", "10.0.0.2:81", "[::1]:81"),
@@ -94,7 +94,7 @@ async def test_a_failure_keeps_the_last_good_answer() -> None:
 async def test_a_name_that_was_never_resolved_has_no_endpoints_and_a_reason() -> None:
     resolver = Resolver(Changes(), Names())
     resolver.watch(["app:80"])
-    assert await resolver.first_answers(5)
+    assert await resolver.wait_first_lookups(5)
     assert resolver.resolved == {}
     assert resolver.errors == {"app": "Name or service not known"}
     await resolver.close()
@@ -104,7 +104,7 @@ async def test_removed_names_are_forgotten() -> None:
     changes = Changes()
     resolver = Resolver(changes, Names(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80", "api:80"])
-    assert await resolver.first_answers(5)
+    assert await resolver.wait_first_lookups(5)
     resolver.watch(["api:80"])
     assert resolver.resolved == {"api:80": ("10.0.0.2:80",)}
     await resolver.close()
@@ -113,8 +113,8 @@ async def test_removed_names_are_forgotten() -> None:
 async def test_upcoming_names_are_held_while_needed() -> None:
     resolver = Resolver(Changes(), Names(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80"])
-    with resolver.holding(["api:80", "10.0.0.9:80"]):
-        assert await resolver.first_answers(5)
+    with resolver.also_resolving(["api:80", "10.0.0.9:80"]):
+        assert await resolver.wait_first_lookups(5)
         resolver.watch(["app:80"])
         assert set(resolver.resolved) == {"app:80", "api:80"}
         resolver.watch(["api:80"])
@@ -125,11 +125,11 @@ async def test_upcoming_names_are_held_while_needed() -> None:
 async def test_results_survive_a_controller_restart() -> None:
     before = Resolver(Changes(), Names(app=["10.0.0.1"]))
     before.watch(["app:80"])
-    assert await before.first_answers(5)
+    assert await before.wait_first_lookups(5)
     after = Resolver(Changes(), Names())
-    after.restore(before.to_plain())
+    after.restore(before.to_dict())
     after.watch(["app:80"])
-    assert await after.first_answers(5)
+    assert await after.wait_first_lookups(5)
     assert after.resolved == {"app:80": ("10.0.0.1:80",)}
     assert after.errors == {"app": "Name or service not known"}
     await before.close()
@@ -149,7 +149,7 @@ async def test_hanging_lookup_blocks_nothing() -> None:
     resolver.watch(["slow:80", "quick:80"])
     await changes.next()
     assert resolver.resolved == {"quick:80": ("10.0.0.1:80",)}
-    assert not await resolver.first_answers(0.01)
+    assert not await resolver.wait_first_lookups(0.01)
     await resolver.close()
 
 
@@ -170,7 +170,7 @@ async def test_nxdomain_is_trusted_only_if_it_persists(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
-    monkeypatch.setattr(resolving, "GONE_AFTER", 0.2)
+    monkeypatch.setattr(resolving, "NXDOMAIN_SPAN_S", 0.2)
     names, changes = Names(app=["10.0.0.1"]), Changes()
     names.ttl = 0.0
     resolver = Resolver(changes, names, retry=0.01)
@@ -210,7 +210,7 @@ async def test_dns_outage_removes_no_endpoints(monkeypatch: pytest.MonkeyPatch) 
         await names.asked_again()
     assert resolver.errors == {"app": "Name or service not known"}
     assert resolver.resolved == {"app:80": ("10.0.0.1:80",)}
-    passed += resolving.GONE_AFTER
+    passed += resolving.NXDOMAIN_SPAN_S
     await changes.next()
     assert resolver.resolved == {}
     await resolver.close()
@@ -231,7 +231,7 @@ async def test_name_is_resolved_again_after_an_unexpected_error() -> None:
     changes = Changes()
     resolver = Resolver(changes, lookup, retry=0.01)
     resolver.watch(["app:80"])
-    assert await resolver.first_answers(5), "a reload does not wait for it"
+    assert await resolver.wait_first_lookups(5), "a reload does not wait for it"
     assert resolver.errors == {"app": "KeyError: 'items'"}
     await changes.next()
     assert resolver.resolved == {"app:80": ("10.0.0.1:80",)}
@@ -247,7 +247,7 @@ async def test_services_provide_their_ports() -> None:
     names.hosts[service] = ["10.0.0.2:81", "[::1]:82", "10.0.0.2:80"]
     resolver = Resolver(Changes(), names)
     resolver.watch([service])
-    assert await resolver.first_answers(5)
+    assert await resolver.wait_first_lookups(5)
     assert resolver.resolved == {service: ("10.0.0.2:80", "10.0.0.2:81", "[::1]:82")}
     await resolver.close()
 
@@ -256,9 +256,9 @@ async def test_long_address_list_is_truncated() -> None:
     many = [f"10.0.{index >> 8}.{index & 255}" for index in range(ADDRESSES_MAX + 1)]
     resolver = Resolver(Changes(), Names(app=many))
     resolver.watch(["app:80"])
-    assert await resolver.first_answers(5)
+    assert await resolver.wait_first_lookups(5)
     assert len(resolver.resolved["app:80"]) == ADDRESSES_MAX
-    assert resolver.trouble("app:80") == f"not used: {many[-1]}"
+    assert resolver.lookup_problem("app:80") == f"not used: {many[-1]}"
     await resolver.close()
 
 
@@ -271,7 +271,7 @@ async def test_simultaneous_results_are_reported_together() -> None:
     changes = Changes()
     resolver = Resolver(changes, lookup)
     resolver.watch([f"app{number}:80" for number in range(1_000)])
-    assert await resolver.first_answers(60)
+    assert await resolver.wait_first_lookups(60)
     assert len(resolver.resolved) == 1_000
     assert changes.count < 50
     await resolver.close()
@@ -280,7 +280,7 @@ async def test_simultaneous_results_are_reported_together() -> None:
 async def test_there_is_no_wait_without_names() -> None:
     resolver = Resolver(Changes(), Names())
     resolver.watch([])
-    assert await resolver.first_answers(0.01)
+    assert await resolver.wait_first_lookups(0.01)
     with pytest.raises(OperatorError, match="not a hostname"):
         resolver.watch(["10.0.0.1:80"])
     await resolver.close()
@@ -295,6 +295,6 @@ def test_names_are_collected_from_a_config() -> None:
             }
         }
     )
-    assert names_of(config, Registry("r")) == {
+    assert names_to_resolve(config, Registry("r")) == {
         "app.example:80", "app.example:81", "srv://_http._tcp.b.example",
     }  # fmt: skip

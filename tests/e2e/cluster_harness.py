@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from e2e.harness import Answer, Daemon, free_ports, until
+from e2e.harness import Daemon, HttpResponse, free_ports, until
 
 SECRET = "a-secret-of-the-tests-0123456789"
 FORMING_SECONDS = 60.0  # Allows for a busy machine; the benchmarks measure the real time.
@@ -60,13 +60,13 @@ class Instance(Daemon):
         """Return the instance's own status in the cluster."""
         return dict(self.admin("/v1/status", timeout=5.0).json()["cluster"])
 
-    def standing(self) -> dict[str, Any]:
+    def cluster_view(self) -> dict[str, Any]:
         """Return the instance's view of the cluster."""
         return dict(self.admin("/v1/cluster", timeout=5.0).json())
 
     def voters(self) -> set[str]:
         """Return the names of the voters that this instance knows."""
-        return {each["name"] for each in self.standing()["members"] if each["role"] == "voter"}
+        return {each["name"] for each in self.cluster_view()["members"] if each["role"] == "voter"}
 
     def backends(self, upstream: str = "app", query: str = "") -> dict[str, dict[str, Any]]:
         """Return this instance's view of an upstream's backends, by name or address."""
@@ -82,7 +82,7 @@ class Instance(Daemon):
         match: str = "",
         timeout: float = 12.0,
         **said: Any,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Write one backend. `match` is the If-Match header."""
         fields = {"If-Match": match} if match else {}
         path = f"/v1/upstreams/{upstream}/backends/{key}{query}"
@@ -104,12 +104,12 @@ class Instance(Daemon):
         shutil.rmtree(self.data_dir)
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the supervisor is running."""
         return self.process is not None and self.process.poll() is None
 
 
-class Group:
+class Cluster:
     """Instances configured with each other's addresses, initially not started."""
 
     def __init__(
@@ -138,23 +138,23 @@ class Group:
     def __getitem__(self, name: str) -> Instance:
         return self.instances[name]
 
-    def start(self) -> Group:
+    def start(self) -> Cluster:
         """Start all instances concurrently, and wait until all are voters."""
         for instance in self:
             instance.launch()
-        self.formed()
+        self.wait_formed()
         return self
 
-    def whole(self) -> Group:
+    def restore_all(self) -> Cluster:
         """Restart stopped instances, and wait until all are voters and agree on a leader."""
         for instance in self:
-            if not instance.runs:
+            if not instance.is_running:
                 instance.launch()
-        self.formed()
+        self.wait_formed()
         self.leader()
         return self
 
-    def formed(self, names: Iterable[str] | None = None) -> None:
+    def wait_formed(self, names: Iterable[str] | None = None) -> None:
         """Wait until these (all, by default) are ready, vote, and have a leader."""
         wanted = set(self.instances if names is None else names)
         here = [self[name] for name in sorted(wanted)]
@@ -170,7 +170,7 @@ class Group:
         """Wait until all running instances agree on a leader, and return it."""
 
         def one() -> Instance | None:
-            said = [each.status() for each in self if each.runs]
+            said = [each.status() for each in self if each.is_running]
             names = {each["leader"] for each in said}
             terms = {each["term"] for each in said}
             if len(names) == len(terms) == 1 and "" not in names:
@@ -184,22 +184,22 @@ class Group:
     def followers(self) -> list[Instance]:
         """Return the running instances other than the leader."""
         leader = self.leader()
-        return [each for each in self if each.runs and each is not leader]
+        return [each for each in self if each.is_running and each is not leader]
 
-    def everywhere(self, what: Callable[[Instance], object], says: str) -> None:
+    def wait_on_all(self, what: Callable[[Instance], object], says: str) -> None:
         """Wait until a condition holds on every running instance."""
         for instance in self:
-            if instance.runs:
+            if instance.is_running:
                 until(partial(what, instance), lambda: f"this everywhere: {says}\n{self.log()}")
 
-    def agree(self, what: str = "labels", *, upstream: str = "app") -> dict[str, Any]:
+    def wait_for_agreement(self, what: str = "labels", *, upstream: str = "app") -> dict[str, Any]:
         """Wait until all running instances report the same backends, and return those."""
 
         def same() -> list[dict[str, Any]] | None:
             shown = [
                 {key: each.get(what) for key, each in instance.backends(upstream).items()}
                 for instance in self
-                if instance.runs
+                if instance.is_running
             ]
             return shown if all(each == shown[0] for each in shown) else None
 
@@ -220,7 +220,7 @@ class Group:
 
 
 @contextlib.contextmanager
-def running(group: Group) -> Iterator[Group]:
+def running(group: Cluster) -> Iterator[Cluster]:
     """Run a cluster for a whole test file, and check that no traceback is logged."""
     try:
         yield group.start()
@@ -230,7 +230,7 @@ def running(group: Group) -> Iterator[Group]:
 
 
 @contextlib.contextmanager
-def stopped(pid: int) -> Iterator[None]:
+def suspended(pid: int) -> Iterator[None]:
     """Suspend a process for the duration of the block."""
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -240,7 +240,7 @@ def stopped(pid: int) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def answers(instance: Instance) -> bool:
+def is_responding(instance: Instance) -> bool:
     """Whether the instance's admin API responds."""
     try:
         return instance.admin("/livez", timeout=2.0).status == 200

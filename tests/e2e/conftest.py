@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import Backend, Daemon
 
 Make = Callable[..., Daemon]
@@ -54,7 +54,9 @@ def daemon(tmp_path: Path) -> Iterator[Make]:
         yield make
 
 
-NOBODY = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 404 }\n'
+NO_BACKENDS = (
+    '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 404 }\n'
+)
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +76,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
                 stack.callback(made[0].end)
                 return made[0].start()
             [one] = made
-            for each in (NOBODY, config):
+            for each in (NO_BACKENDS, config):
                 one.err.write_text("")
                 one.write(each)
                 assert one.admin("/v1/config/reload", "POST").status == 200, one.log()
@@ -92,7 +94,7 @@ def config_of(backends: list[Backend], upstream: str = "", listener: str = "") -
     )
 
 
-MakeGroup = Callable[..., Group]
+MakeGroup = Callable[..., Cluster]
 
 
 @pytest.fixture
@@ -100,8 +102,8 @@ def group(tmp_path: Path) -> Iterator[MakeGroup]:
     """Return a factory for unstarted clusters: `group(config, names="abc")`."""
     with contextlib.ExitStack() as stack:
 
-        def make(config: str, names: str = "abc", **more: Any) -> Group:
-            made = Group(tmp_path, config, names, **more)
+        def make(config: str, names: str = "abc", **more: Any) -> Cluster:
+            made = Cluster(tmp_path, config, names, **more)
             stack.callback(made.end)
             return made
 

@@ -25,9 +25,9 @@ from importlib import import_module
 from pathlib import Path
 
 import lb.cli
-from lb.ipc.forked import Forked
-from lb.supervisor.fork_server import _fork_for_the_supervisor
-from lb.support.linux import adopt_orphans, keep_descriptors, show_as
+from lb.ipc.forked import ForkedProcess
+from lb.supervisor.fork_server import _double_fork
+from lb.support.linux import close_fds_except, set_process_title, set_subreaper
 
 ROOT = Path(__file__).resolve().parents[2]
 IMPORTED = ("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker")
@@ -36,7 +36,7 @@ ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
 NAMESPACES = ("net", "mnt")
 
 
-class Fork(Forked):
+class Fork(ForkedProcess):
     """A running `lb`, with the parts of the `subprocess.Popen` interface that tests use."""
 
     def wait(self, timeout: float | None = None) -> int:
@@ -83,17 +83,17 @@ class ForkServer:
         atexit.register(self.end)
 
     def start(
-        self, words: Sequence[str], folder: Path, environ: Mapping[str, str], out: int, err: int
+        self, words: Sequence[str], directory: Path, environ: Mapping[str, str], out: int, err: int
     ) -> Fork:
         """Start `lb` with these arguments in a new session; `environ` extends the environment."""
-        asked = json.dumps([words, str(folder), {**os.environ, **environ}]).encode()
+        asked = json.dumps([words, str(directory), {**os.environ, **environ}]).encode()
         with self._lock, self._namespaces() as spaces:
-            adopt_orphans(True)  # Its parent exits immediately, so this process adopts it.
+            set_subreaper(True)  # Its parent exits immediately, so this process adopts it.
             try:
                 socket.send_fds(self._way, [asked], [out, err, *spaces])
                 return Fork(int(self._way.recv(WORDS_BYTES_MAX)))
             finally:
-                adopt_orphans(False)
+                set_subreaper(False)
 
     @contextmanager
     def _namespaces(self) -> Iterator[list[int]]:
@@ -137,28 +137,28 @@ def serve(way: socket.socket) -> None:
     gc.collect()
     gc.freeze()
     while data := (received := socket.recv_fds(way, WORDS_BYTES_MAX, 4))[0]:
-        words, folder, environ = json.loads(data)
-        way.send(_fork_for_the_supervisor(partial(become, words, folder, environ, received[1])))
+        words, directory, environ = json.loads(data)
+        way.send(_double_fork(partial(become, words, directory, environ, received[1])))
         for fd in received[1]:
             os.close(fd)
 
 
-def become(words: list[str], folder: str, environ: dict[str, str], to: list[int]) -> int:
+def become(words: list[str], directory: str, environ: dict[str, str], to: list[int]) -> int:
     """Run the equivalent of `python -m lb.cli` with these arguments."""
     os.setsid()
     for fd in to[2:]:
         assert ctypes.CDLL(None).setns(fd, 0) == 0, "a namespace of the test's"
-    os.chdir(folder)
+    os.chdir(directory)
     for fd, number in zip(to, (1, 2), strict=False):
         os.dup2(fd, number)
-    keep_descriptors(0, 1, 2)
+    close_fds_except(0, 1, 2)
     sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115 - the originals were files too.
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environ)
-    sys.path[:2] = [folder, str(ROOT)]
+    sys.path[:2] = [directory, str(ROOT)]
     sys.argv = ["lb", *words]
-    show_as([sys.executable, "-m", "lb.cli", *words])
+    set_process_title([sys.executable, "-m", "lb.cli", *words])
     lb.cli.main()
     return 0
 

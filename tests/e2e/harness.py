@@ -47,7 +47,7 @@ def until(what: Callable[[], T], says: str | Callable[[], str], patience: float 
         time.sleep(min(STEP_MAX, max(STEP_MIN, (now - began) / 10)))
 
 
-def ports_of_ours() -> Iterator[int]:
+def own_ports() -> Iterator[int]:
     """Cycle through this process's share of the ports, starting at its own offset."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     ours = PORTS[worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
@@ -55,7 +55,7 @@ def ports_of_ours() -> Iterator[int]:
     return itertools.cycle([*ours[start:], *ours[:start]])
 
 
-_ports = ports_of_ours()
+_ports = own_ports()
 
 
 def free_ports(count: int) -> list[int]:
@@ -96,7 +96,7 @@ def started(
     )
 
 
-class Answer:
+class HttpResponse:
     """An HTTP response."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
@@ -143,7 +143,7 @@ def ask(
     fields: Mapping[str, str] | None = None,
     host: str = "127.0.0.1",
     timeout: float = PATIENCE,
-) -> Answer:
+) -> HttpResponse:
     """Send one request over a new connection. `fields` are extra headers."""
     connection = connection_to(port, timeout, host)
     headers = {"Connection": "close", **(fields or {})}
@@ -153,7 +153,7 @@ def ask(
         data = json.dumps(body)
     try:
         connection.request(method, path, data, headers)
-        return Answer(connection.getresponse())
+        return HttpResponse(connection.getresponse())
     finally:
         connection.close()
 
@@ -174,7 +174,7 @@ class Daemon:
     ) -> None:
         self.name = name
         self.token = token  # If set, the admin API requires it and `admin` sends it.
-        self.folder = folder
+        self.directory = folder
         folder.mkdir(parents=True, exist_ok=True)
         self.port, self.admin_port = free_ports(2)
         self.workers_count = workers
@@ -217,9 +217,9 @@ class Daemon:
             written = (out.fileno(), err.fileno()) if to is None else (to, to)
             if options or within or "PYTHONPATH" in self.environ:
                 command = [*within, sys.executable, *options, "-m", "lb.cli", *words]
-                self.process = started(command, self.folder, self.environ, *written)
+                self.process = started(command, self.directory, self.environ, *written)
             else:
-                self.process = fork_server().start(words, self.folder, self.environ, *written)
+                self.process = fork_server().start(words, self.directory, self.environ, *written)
         self.supervisor = self.process.pid
 
     def ready(self) -> None:
@@ -233,7 +233,7 @@ class Daemon:
 
         until(is_ready, lambda: f"/readyz\n{self.log()}")
 
-    def upgraded(self) -> int:
+    def wait_upgraded(self) -> int:
         """Wait until a new supervisor has taken over, and track that process from then on."""
         before = self.supervisor
 
@@ -245,7 +245,7 @@ class Daemon:
         return self.supervisor
 
     @property
-    def desk(self) -> int | str:
+    def admin_endpoint(self) -> int | str:
         """Return the admin API's port or Unix socket path."""
         return self.admin_port
 
@@ -253,14 +253,14 @@ class Daemon:
         """Return the daemon's stderr output so far."""
         return self.err.read_text() if self.err.exists() else ""
 
-    def ask(self, path: str = "/", method: str = "GET", **more: Any) -> Answer:
+    def ask(self, path: str = "/", method: str = "GET", **more: Any) -> HttpResponse:
         """Send a request to the listener."""
         return ask(self.port, path, method, **more)
 
-    def admin(self, path: str, method: str = "GET", **more: Any) -> Answer:
+    def admin(self, path: str, method: str = "GET", **more: Any) -> HttpResponse:
         """Send a request to the admin API."""
         more["fields"] = self.credentials | dict(more.get("fields") or {})
-        return ask(self.desk, path, method, **more)
+        return ask(self.admin_endpoint, path, method, **more)
 
     @property
     def credentials(self) -> dict[str, str]:
@@ -292,7 +292,7 @@ class Daemon:
     def children(self, role: str) -> list[int]:
         """Return the process ids of its workers or its controller, oldest first."""
         module = {"controller": " lb.control ", "worker": " lb.proxy.worker "}[role]
-        return sorted(pid for pid in offspring(self.supervisor) if module in command_line(pid))
+        return sorted(pid for pid in child_pids(self.supervisor) if module in command_line(pid))
 
     def controller(self) -> int:
         """Return the controller's process id."""
@@ -330,7 +330,7 @@ def copy_of_package(folder: Path) -> Path:
     return folder
 
 
-def offspring(parent: int) -> list[int]:
+def child_pids(parent: int) -> list[int]:
     """Return the children of a process."""
     found = []
     for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
@@ -349,7 +349,7 @@ def command_line(pid: int) -> str:
         return ""
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Return whether a process runs, zombies not counted."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -459,7 +459,7 @@ class Load:
         """Return the number of successful responses."""
         return sum(self.answers.values())
 
-    def more(self, count: int) -> None:
+    def wait_for_more(self, count: int) -> None:
         """Wait for the given number of additional successful responses."""
         goal = self.done + count
         until(lambda: self.done >= goal, f"{count} more answers; failures: {self.failures[-3:]}")
@@ -475,7 +475,7 @@ class Load:
         while not self._stopping.wait(BREATH):
             try:
                 connection.request("GET", "/")
-                answer = Answer(connection.getresponse())
+                answer = HttpResponse(connection.getresponse())
                 if self.fresh:
                     connection.close()
             except (OSError, http.client.HTTPException) as error:
@@ -490,11 +490,11 @@ class Load:
 
 
 @contextlib.contextmanager
-def loaded(port: int, clients: int = 4, *, fresh: bool = False) -> Iterator[Load]:
+def under_load(port: int, clients: int = 4, *, fresh: bool = False) -> Iterator[Load]:
     """Send load to a port for the duration of the block."""
     load = Load(port, clients, fresh=fresh)
     try:
-        load.more(clients * 5)
+        load.wait_for_more(clients * 5)
         yield load
     finally:
         load.stop()

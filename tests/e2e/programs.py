@@ -40,14 +40,14 @@ class Server:
         self.command = command
         self.port = port
         self.address = f"127.0.0.1:{port}"
-        self.folder = folder
+        self.directory = folder
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start the server, and wait until it responds."""
-        with open(self.folder / "server.log", "ab") as log:
+        with open(self.directory / "server.log", "ab") as log:
             self.process = subprocess.Popen(
-                self.command, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self.command, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         until(lambda: ask(self.port).status, f"{self.command[0]} answers")
 
@@ -289,7 +289,7 @@ def lb(daemon: Daemon, *words: str, config: bool = True) -> Said:
         environ = {"LB_CONFIG": str(daemon.path)}
     environ["LB_TOKEN"] = daemon.token
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
-        command = fork_server().start(words, daemon.folder, environ, out.fileno(), err.fileno())
+        command = fork_server().start(words, daemon.directory, environ, out.fileno(), err.fileno())
         status = command.wait(4 * PATIENCE)
         for each in (out, err):
             each.seek(0)

@@ -24,7 +24,7 @@ from store_servers import Server
 from e2e.conftest import Make, MakeGroup
 from e2e.harness import PATIENCE, Backend, Daemon, ask, free_ports, until
 from e2e.programs import Command, lb
-from lb.control.acme.renewal import PAUSES_S
+from lb.control.acme.renewal import BACKOFFS_S
 
 CUSTOMER_KEY = "a2V5" * 16
 
@@ -39,9 +39,9 @@ class Authority(Server):
     kind = "pebble"
 
     def __init__(
-        self, folder: Path, dns: DnsServer, port_asked: int, *, customers_only: bool = False
+        self, work_dir: Path, dns: DnsServer, port_asked: int, *, customers_only: bool = False
     ) -> None:
-        super().__init__(folder, "-dnsserver", dns.address)
+        super().__init__(work_dir, "-dnsserver", dns.address)
         own = trustme.CA()
         self.ca = self.folder / "ca.pem"
         own.cert_pem.write_to_path(self.ca)
@@ -92,10 +92,10 @@ QUESTION = "/.well-known/acme-challenge/" + 43 * "a"
 class Web:
     """A DNS server that resolves names to loopback, and a CA that uses it."""
 
-    def __init__(self, folder: Path, *, customers_only: bool) -> None:
+    def __init__(self, work_dir: Path, *, customers_only: bool) -> None:
         [self.port] = free_ports(1)  # Stands in for port 80.
         self.dns = DnsServer()
-        self.authority = Authority(folder, self.dns, self.port, customers_only=customers_only)
+        self.authority = Authority(work_dir, self.dns, self.port, customers_only=customers_only)
 
     def lead(self, name: str, address: str = "127.0.0.1") -> None:
         self.dns.records |= {(f"{name}.", "A"): [address], (f"{name}.", "AAAA"): []}
@@ -146,11 +146,11 @@ def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
         not_before=now - timedelta(days=90 - left),
         not_after=now + timedelta(days=left),
     )
-    folder = daemon.data_dir / "acme"
-    folder.mkdir(parents=True, exist_ok=True)
+    work_dir = daemon.data_dir / "acme"
+    work_dir.mkdir(parents=True, exist_ok=True)
     mark = f"# {web.authority.directory}\n".encode()
-    (folder / f"{name}.pem").write_bytes(mark + pair.cert_chain_pems[0].bytes())
-    (folder / f"{name}.key").write_bytes(pair.private_key_pem.bytes())
+    (work_dir / f"{name}.pem").write_bytes(mark + pair.cert_chain_pems[0].bytes())
+    (work_dir / f"{name}.key").write_bytes(pair.private_key_pem.bytes())
     return authority.cert_pem.bytes().decode()
 
 
@@ -227,7 +227,7 @@ def test_failed_order_reports_the_error_from_the_ca(
     os.kill(one.controller(), signal.SIGKILL)
     one.ready()
     until(lambda: "lost.example" in lb(one, "status").out, "the same of the next controller")
-    most = 1 + (time.monotonic() - began) // PAUSES_S[0]
+    most = 1 + (time.monotonic() - began) // BACKOFFS_S[0]
     assert one.log().count("lost.example: requesting a certificate from") <= most
 
 
@@ -292,19 +292,19 @@ def test_certificate_near_expiry_is_renewed_without_a_quorum(
 class Runs:
     """Consecutive runs of `lb run --tls` that share their persistent state."""
 
-    def __init__(self, folder: Path, web: Web, backend: Backend) -> None:
-        self._folder, self._web, self._backend = folder, web, backend
+    def __init__(self, work_dir: Path, web: Web, backend: Backend) -> None:
+        self._directory, self._web, self._backend = work_dir, web, backend
         self._count = 0
 
     @contextmanager
     def started(self, *names: str) -> Iterator[tuple[Command, int]]:
         self._count += 1
-        folder = self._folder / f"run{self._count}"
-        folder.mkdir()
+        work_dir = self._directory / f"run{self._count}"
+        work_dir.mkdir()
         [port] = free_ports(1)
         words = ["--listen", f"127.0.0.1:{port}", "--http", f"127.0.0.1:{self._web.port}"]
         words += ["--acme", self._web.authority.directory, "--to", self._backend.address]
-        each = Command(folder, "run", *words, *(f"--tls={name}" for name in names))
+        each = Command(work_dir, "run", *words, *(f"--tls={name}" for name in names))
         try:
             yield each, port
             each.process.send_signal(signal.SIGINT)

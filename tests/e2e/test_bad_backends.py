@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, loaded, until
+from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, under_load, until
 
 REFUSING = "127.0.0.1:1"
 
@@ -80,11 +80,11 @@ def test_suspended_backend_is_removed_and_recovers(
     )
     one = shared(config_for(processes, check))
     stopped = processes[0]
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         stopped.send(signal.SIGSTOP)
         until(lambda: f"app/{stopped.address} is unhealthy" in one.log(), "the verdict")
         failed = len(load.failures)
-        load.more(200)
+        load.wait_for_more(200)
         assert len(load.failures) <= failed + 4, "what was on its way"
         assert all(each.startswith("504") for each in load.failures)
         stopped.send(signal.SIGCONT)
@@ -96,10 +96,10 @@ def test_suspended_backend_is_removed_and_recovers(
 def test_killed_backend_causes_no_failed_requests(processes: list[Process], shared: Shared) -> None:
     """Faults 3 and 4: connections are reset or refused, and every GET is retried elsewhere."""
     one = shared(config_for(processes, 'outlier = { errors = 3, eject = "1h" }'))
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         processes[0].send(signal.SIGKILL)
         until(lambda: is_out(one, processes[0].address), "the ejection")
-        load.more(100)
+        load.wait_for_more(100)
     assert load.failures == []
     assert {one.ask(method="POST").status for _ in range(10)} == {200}
 
@@ -196,8 +196,8 @@ def test_backend_closing_keep_alive_connections_loses_no_requests(
     backend.answer = some  # type: ignore[method-assign]
     try:
         one = shared(config_of([backend]))
-        with loaded(one.port, 16) as load:
-            load.more(500)
+        with under_load(one.port, 16) as load:
+            load.wait_for_more(500)
         assert load.failures == []
     finally:
         backend.close()

@@ -136,12 +136,12 @@ def test_forward_auth_mirroring_and_compression_combine(daemon: Make) -> None:
     chunks = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
     in_chunks = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks
     with (
-        recording(Recorder(headers={"X-User": "alice"})) as judge,
+        recording(Recorder(headers={"X-User": "alice"})) as auth_server,
         recording(Recorder()) as shadow,
         recording(Recorder(headers={"Content-Type": "text/plain"}, body=PAGE)) as app,
     ):
         plugins = (
-            f'{{ use = "forward_auth", url = "http://{judge.address}/verify",'
+            f'{{ use = "forward_auth", url = "http://{auth_server.address}/verify",'
             ' backend_headers = ["x-user"] },'
             f'{{ use = "mirror", url = "http://{shadow.address}" }},'
             '{ use = "compress", encodings = "gzip" }'
@@ -155,18 +155,18 @@ def test_forward_auth_mirroring_and_compression_combine(daemon: Make) -> None:
 
         assert [each.body for each in app.asked] == [body] * 4
         assert [each.body for each in shadow.asked] == [body] * 4
-        assert [each.body for each in judge.asked] == [b""] * 4
+        assert [each.body for each in auth_server.asked] == [b""] * 4
         assert {each.headers["X-User"] for each in app.asked} == {"alice"}
         assert {each.headers["X-Mirrored"] for each in shadow.asked} == {"1"}
         # Small chunks that have all arrived are forwarded with a Content-Length.
         assert [each.headers["Content-Length"] for each in app.asked] == [str(len(body))] * 4
         got = made.ask(fields={"Accept-Encoding": "gzip"})
         assert gzip.decompress(got.body) == PAGE
-        judge.status, judge.body = 403, b"no"
+        auth_server.status, auth_server.body = 403, b"no"
         refused = made.ask("/x", "POST", body={"a": 1})
         assert (refused.status, refused.body) == (403, b"no")
 
-        judge.status = 200
+        auth_server.status = 200
         before = made.config
         made.write(with_route(app.address, ""))
         assert made.admin("/v1/config/reload", "POST", body={}).status == 200
@@ -194,7 +194,7 @@ def test_authentication_plugins_control_access(daemon: Make) -> None:
     """One route uses a password and the other a token. Changed files are reread."""
     with recording(Recorder(body=b"in")) as app:
         made = daemon("", workers=1)
-        users = made.folder / "users"
+        users = made.directory / "users"
         users.write_bytes(b"alice:" + bcrypt.hashpw(b"one", bcrypt.gensalt(4)) + b"\n")
         secret = "s" * 32
         made.write(

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from chaos.clients import read_frame
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, TOKEN, Answer, Backend, until
+from e2e.harness import PATIENCE, TOKEN, Backend, HttpResponse, until
 
 BACKEND = "10.9.8.1:80"
 SPARE = '\n[upstream.spare]\nbackends = ["127.0.0.1:9"]\n'
@@ -22,10 +22,10 @@ QUORUM_SECONDS_MAX = 15.0  # The documented limit is 5; this allows for a slow, 
 
 
 @pytest.fixture
-def three(tmp_path: Any, backends: list[Backend]) -> Iterator[Group]:
+def three(tmp_path: Any, backends: list[Backend]) -> Iterator[Cluster]:
     config = config_of(backends, listener='upstream = "app"') + SPARE
-    with running(Group(tmp_path, config, token=TOKEN)) as made:
-        made.everywhere(has_decided, "what the files say is in the registry")
+    with running(Cluster(tmp_path, config, token=TOKEN)) as made:
+        made.wait_on_all(has_decided, "what the files say is in the registry")
         yield made
 
 
@@ -54,7 +54,7 @@ def next_of(stream: http.client.HTTPResponse, *kinds: str) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_cluster_views_as_members_stop_one_by_one(three: Group) -> None:
+def test_cluster_views_as_members_stop_one_by_one(three: Cluster) -> None:
     survivor = three.followers()[0]
     lost = [each for each in three if each is not survivor]
     all_are_up(three, survivor)
@@ -73,16 +73,16 @@ def test_cluster_views_as_members_stop_one_by_one(three: Group) -> None:
         assert refused.status == 503
 
 
-def all_are_up(three: Group, asked: Instance) -> None:
+def all_are_up(three: Cluster, asked: Instance) -> None:
     """Check that no member lags, all have the same config, and any one may stop."""
     written = asked.put(BACKEND, query="?wait=all", state="disabled").json()
     assert (written["routed"], written["behind"], written["unreachable"]) == (True, [], [])
 
     def known() -> bool:
-        shown = asked.standing()["members"]
+        shown = asked.cluster_view()["members"]
         return len({each["config_hash"] for each in shown}) == 1 and shown[0]["version"] != ""
 
-    until(known, lambda: f"one config: {asked.standing()}")
+    until(known, lambda: f"one config: {asked.cluster_view()}")
     for each in three:
         plain = each.admin("/v1/cluster/ok-to-stop").json()
         assert plain["ok"], plain
@@ -93,10 +93,10 @@ def all_are_up(three: Group, asked: Instance) -> None:
     told = asked.admin("/v1/overview?view=cluster").json()["members"]
     assert {name: each["ready"] for name, each in told.items()} == dict.fromkeys(told, True)
     assert told.keys() == set(three.instances)
-    tells_of_anothers_requests(three, asked)
+    check_remote_requests(three, asked)
 
 
-def tells_of_anothers_requests(three: Group, asked: Instance) -> None:
+def check_remote_requests(three: Cluster, asked: Instance) -> None:
     """Check that any member can explain a request that another member handled."""
     other = next(each for each in three if each is not asked)
     assert other.ask("/somewhere").status == 200
@@ -109,10 +109,10 @@ def one_is_down(asked: Instance, gone: Instance) -> None:
     """Check that the down member is reported, and that quorum operations still work."""
 
     def missed() -> bool:
-        members = {each["name"]: each for each in asked.standing()["members"]}
+        members = {each["name"]: each for each in asked.cluster_view()["members"]}
         return not members[gone.name]["live"]
 
-    until(missed, lambda: f"{gone.name} missed: {asked.standing()}")
+    until(missed, lambda: f"{gone.name} missed: {asked.cluster_view()}")
     until(lambda: asked.status()["quorum"], "a quorum of two")
     assert not asked.admin("/v1/cluster/ok-to-stop").json()["ok"]
 
@@ -127,7 +127,7 @@ def one_is_down(asked: Instance, gone: Instance) -> None:
 def no_quorum(asked: Instance) -> None:
     """Check that quorum operations fail promptly with a reason, and that others still work."""
     until(lambda: not asked.status()["quorum"], "no quorum any more")
-    tries: tuple[Callable[[], Answer], ...] = (
+    tries: tuple[Callable[[], HttpResponse], ...] = (
         lambda: asked.put(BACKEND, state="disabled", weight=3),
         lambda: asked.admin("/v1/upstreams/app?consistent=true", timeout=PATIENCE),
     )
@@ -144,7 +144,7 @@ def no_quorum(asked: Instance) -> None:
     assert asked.ask().status == 200, "traffic continues"
 
 
-def test_backup_is_restored_and_events_start_with_the_current_controller(three: Group) -> None:
+def test_backup_is_restored_and_events_start_with_the_current_controller(three: Cluster) -> None:
     first, other = three["a"], three["b"]
     kept = first.admin("/v1/cluster/backup").json()
     first.put(BACKEND, state="disabled")
@@ -175,7 +175,7 @@ def test_backup_is_restored_and_events_start_with_the_current_controller(three: 
         assert next_of(stream, "created")["from"] == back + 1
 
 
-def test_members_report_problems_of_other_members(three: Group) -> None:
+def test_members_report_problems_of_other_members(three: Cluster) -> None:
     troubled, *others = three
     troubled.write("nonsense = 1")
     assert troubled.admin("/v1/config/reload", "POST").status == 422

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.proxy import Proxy
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import Backend, until
 from e2e.programs import lb
@@ -17,14 +17,14 @@ from e2e.programs import lb
 Alone = Callable[..., Instance]
 
 
-def ids(group: Group) -> set[str]:
+def ids(group: Cluster) -> set[str]:
     """Return the cluster IDs that the instances report."""
-    return {each.standing()["id"] for each in group if each.runs}
+    return {each.cluster_view()["id"] for each in group if each.is_running}
 
 
 def member_id(asked: Instance, name: str) -> str:
     """Return a member's ID as reported by another member."""
-    found = [each["id"] for each in asked.standing()["members"] if each["name"] == name]
+    found = [each["id"] for each in asked.cluster_view()["members"] if each["name"] == name]
     return str(found[0]) if found else ""
 
 
@@ -49,7 +49,7 @@ def test_three_instances_started_concurrently_form_a_cluster(group: MakeGroup, p
         three["a"].admin("/v1/upstreams/app").json()["revision"]
         <= three.leader().status()["revision"]
     )
-    assert len(three.agree("source")) == 2
+    assert len(three.wait_for_agreement("source")) == 2
 
 
 @pytest.mark.long
@@ -59,10 +59,10 @@ def test_instances_started_in_sequence_serve_immediately(group: MakeGroup, plain
         three[name].start()
         assert three[name].routes() == {"a", "b"}
         if name != "a":
-            said = three[name].standing()
+            said = three[name].cluster_view()
             assert (said["state"], said["members"]) == ("forming", [])
             assert "a" in "".join(said["waiting_for"])
-    three.formed()
+    three.wait_formed()
     assert len(ids(three)) == 1
 
 
@@ -72,7 +72,7 @@ def test_missing_member_is_reported_and_need_not_be_awaited(group: MakeGroup, pl
         three[name].start()
 
     def waiting() -> bool:
-        said = three["a"].standing()
+        said = three["a"].cluster_view()
         return bool(said["state"] == "forming" and said["waiting_for"]) and all(
             "c" in each for each in said["waiting_for"]
         )
@@ -82,24 +82,24 @@ def test_missing_member_is_reported_and_need_not_be_awaited(group: MakeGroup, pl
     assert three["a"].routes() == {"a", "b"}
     done = lb(three["a"], "cluster", "bootstrap", "--yes", config=False)
     assert done.status == 0, done.err
-    three.formed("ab")
+    three.wait_formed("ab")
     three["c"].start()
-    three.formed()
+    three.wait_formed()
     assert len(ids(three)) == 1
 
 
 @pytest.mark.long
 def test_cluster_grows_by_join(group: MakeGroup, plain: str) -> None:
     one = group(plain, "a").start()
-    four = Group(one["a"].folder.parent, plain, "bcd")
+    four = Cluster(one["a"].directory.parent, plain, "bcd")
     try:
         for each in four:
             each.configure(plain, {}, more=f'join = ["{one["a"].peer_address}"]')
             each.start()
             one.leader()
-        until(lambda: len(one["a"].standing()["members"]) == 4, "four members")
+        until(lambda: len(one["a"].cluster_view()["members"]) == 4, "four members")
         until(lambda: len(one["a"].voters()) == 3, "three of them vote")
-        roles = {each["name"]: each["role"] for each in one["a"].standing()["members"]}
+        roles = {each["name"]: each["role"] for each in one["a"].cluster_view()["members"]}
         learner = next(name for name, role in roles.items() if role == "learner")
         assert one["a"].put("127.0.0.1:9", state="disabled").status == 201
         until(lambda: "127.0.0.1:9" in four[learner].backends(), "a learner learns")
@@ -168,7 +168,7 @@ def test_members_of_different_clusters_reject_each_other(
 @pytest.mark.long
 def test_a_wrong_secret_is_logged_once(tmp_path: Path, alone: Alone, plain: str) -> None:
     proxy = Proxy(tmp_path)
-    three = Group(tmp_path, plain, network=proxy)
+    three = Cluster(tmp_path, plain, network=proxy)
     try:
         three.start()
         other = alone("x", "x")  # The proxy identifies the instance by its directory.
@@ -187,7 +187,7 @@ def test_a_wrong_secret_is_logged_once(tmp_path: Path, alone: Alone, plain: str)
         proxy.close()
 
 
-def proxied(three: Group) -> str:
+def proxied(three: Cluster) -> str:
     return three["a"].peer_address
 
 
@@ -234,9 +234,9 @@ def test_single_member_cluster_grows_to_three(
     group: MakeGroup, backends: list[Backend], tmp_path: Path
 ) -> None:
     """The new members join the existing instance, so its state is preserved."""
-    one = Group(tmp_path, config_of(backends[:1]), "a").start()
+    one = Cluster(tmp_path, config_of(backends[:1]), "a").start()
     assert one["a"].put(backends[1].address).status == 201
-    known = one["a"].standing()["id"]
+    known = one["a"].cluster_view()["id"]
     others = group(config_of(backends[:1]), "bc")
     members = {"a": one["a"].peer_address, **others.members}
     for each in others:
@@ -246,7 +246,7 @@ def test_single_member_cluster_grows_to_three(
         until(lambda: one["a"].voters() == set("abc"), lambda: f"three vote\n{others.log()}", 60.0)
         for each in others:
             each.ready()
-            assert each.standing()["id"] == known
-        others.everywhere(lambda each: each.routes() == {"a", "b"}, "routed")
+            assert each.cluster_view()["id"] == known
+        others.wait_on_all(lambda each: each.routes() == {"a", "b"}, "routed")
     finally:
         one.end()

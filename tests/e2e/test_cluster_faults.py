@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance, running, stopped
+from e2e.cluster_harness import Cluster, Instance, running, suspended
 from e2e.conftest import config_of
-from e2e.harness import Backend, Load, loaded, until
+from e2e.harness import Backend, Load, under_load, until
 from lb.raft.election import next_term
 
 NO_QUORUM_SECONDS = 15.0  # The design limit is 5; this allows for a busy machine.
@@ -29,22 +29,22 @@ Alone = Callable[..., Instance]
 
 
 @pytest.fixture(scope="module")
-def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
+def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Cluster]:
     """A cluster shared by most tests, which also checks that it recovers from each fault."""
-    with running(Group(tmp_path_factory.mktemp("three"), config_of(farm))) as made:
+    with running(Cluster(tmp_path_factory.mktemp("three"), config_of(farm))) as made:
         yield made
 
 
 @pytest.fixture
-def three(lasting: Group) -> Group:
-    return lasting.whole()
+def three(lasting: Cluster) -> Cluster:
+    return lasting.restore_all()
 
 
 @contextlib.contextmanager
 def loads(*instances: Instance) -> Iterator[list[Load]]:
     """Keep several instances under light load for the duration of the block."""
     with contextlib.ExitStack() as stack:
-        yield [stack.enter_context(loaded(each.port, clients=2)) for each in instances]
+        yield [stack.enter_context(under_load(each.port, clients=2)) for each in instances]
 
 
 def writes(instance: Instance, key: str = UNUSED, **said: Any) -> bool:
@@ -71,7 +71,7 @@ def is_past(moment: float) -> bool:
 # --- Leader loss ---
 
 
-def test_the_leader_is_killed(three: Group) -> None:
+def test_the_leader_is_killed(three: Cluster) -> None:
     leader = three.leader()
     followers = three.followers()
     assert writes(leader, "10.9.0.1:80")
@@ -84,20 +84,20 @@ def test_the_leader_is_killed(three: Group) -> None:
     assert [load.failures for load in under] == [[], []]
     assert gap < 30.0  # The benchmarks measure the real duration.
     leader.start()
-    three.formed()
+    three.wait_formed()
     until(lambda: {"10.9.0.1:80", "10.9.0.2:80"} <= set(leader.backends()), "it catches up")
 
 
-def test_only_the_leaders_controller_is_killed(three: Group) -> None:
+def test_only_the_leaders_controller_is_killed(three: Cluster) -> None:
     leader = three.leader()
     with loads(*three) as under:
         os.kill(leader.controller(), signal.SIGKILL)
         until(lambda: writes(leader), "writes resume, also through this member")
-        three.formed()
+        three.wait_formed()
     assert [load.failures for load in under] == [[], [], []]
 
 
-def test_leader_is_stopped_gracefully(three: Group) -> None:
+def test_leader_is_stopped_gracefully(three: Cluster) -> None:
     leader = three.leader()
     followers = three.followers()
     term = leader.status()["term"]
@@ -126,13 +126,13 @@ def test_leader_is_stopped_gracefully(three: Group) -> None:
     # Timing is unreliable on a busy machine, but the old leader's log names its successor.
     saw = f"{successor.name} is the cluster leader" in leader.log().removeprefix(before)
     assert saw or max(took) < 1.0 + usual
-    members = successor.standing()["members"]
+    members = successor.cluster_view()["members"]
     voters = {each["name"]: each["id"] for each in members if each["role"] == "voter"}
     one_election = next_term("paxos", term, voters[successor.name], voters.values())
     assert successor.status()["term"] == one_election
 
 
-def test_leadership_is_transferred_on_request(three: Group) -> None:
+def test_leadership_is_transferred_on_request(three: Cluster) -> None:
     to = three.followers()[1]
     answer = three.followers()[0].admin("/v1/cluster/transfer-leader", "POST", body={"to": to.name})
     assert answer.status == 200, answer.text
@@ -144,7 +144,7 @@ def test_leadership_is_transferred_on_request(three: Group) -> None:
 # --- Quorum loss ---
 
 
-def test_traffic_continues_with_two_of_three_members_down(three: Group) -> None:
+def test_traffic_continues_with_two_of_three_members_down(three: Cluster) -> None:
     leader = three.leader()
     left = three.followers()[0]
     with loads(left) as [load]:
@@ -175,14 +175,14 @@ def test_traffic_continues_with_two_of_three_members_down(three: Group) -> None:
     until(lambda: writes(left), lambda: f"a quorum is back\n{three.log()}")
 
 
-def test_a_cold_start_without_the_others(three: Group, farm: list[Backend]) -> None:
+def test_a_cold_start_without_the_others(three: Cluster, farm: list[Backend]) -> None:
     """The instance serves its last known registry rather than its config file."""
     [extra] = [Backend("extra")]
     try:
         assert three["a"].put(extra.address).status == 201
         path = f"/v1/upstreams/app/backends/{farm[0].address}"
         assert three["a"].admin(path, "PATCH", body={"state": "draining"}).status == 200
-        three.everywhere(lambda each: each.routes() == {"b", "extra"}, "routed")
+        three.wait_on_all(lambda each: each.routes() == {"b", "extra"}, "routed")
         in_writing(three["c"], '"draining"')
         for each in three:
             each.end()
@@ -198,32 +198,32 @@ def test_a_cold_start_without_the_others(three: Group, farm: list[Backend]) -> N
         extra.close()
 
 
-def test_all_are_restarted_and_nothing_is_lost(three: Group) -> None:
+def test_all_are_restarted_and_nothing_is_lost(three: Cluster) -> None:
     keys = [f"10.9.0.{number}:80" for number in range(1, 31)]
     for number, key in enumerate(keys):
         assert writes(list(three)[number % 3], key, weight=number)
     revision = three.leader().status()["revision"]
-    known = three["a"].standing()["id"]
+    known = three["a"].cluster_view()["id"]
     for each in three:
         each.end()
     three.start()
     for each in three:
         shown = each.backends(query="?consistent=true")
         assert [shown[key]["weight"] for key in keys] == list(range(30))
-        assert each.standing()["id"] == known
-    three.everywhere(lambda each: set(keys) <= set(each.backends()), "all there")
+        assert each.cluster_view()["id"] == known
+    three.wait_on_all(lambda each: set(keys) <= set(each.backends()), "all there")
     assert three.leader().status()["revision"] == revision
 
 
 @pytest.mark.long
-def test_all_are_stopped_gracefully_and_started_one_by_one(three: Group) -> None:
+def test_all_are_stopped_gracefully_and_started_one_by_one(three: Cluster) -> None:
     assert writes(three["b"], "10.9.0.1:80")
     for each in three:
         each.stop()
     for each in three:
         each.start()
-    three.formed()
-    three.everywhere(lambda each: "10.9.0.1:80" in each.backends(), "it is there")
+    three.wait_formed()
+    three.wait_on_all(lambda each: "10.9.0.1:80" in each.backends(), "it is there")
 
 
 # --- The disk -----------------------------------------------------------------------------------
@@ -241,11 +241,11 @@ def flip_a_byte(instance: Instance) -> Path:
 
 
 @pytest.mark.long
-def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Group) -> None:
+def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Cluster) -> None:
     extra = Backend("extra")
     try:
         assert three["a"].put(extra.address).status == 201
-        three.everywhere(lambda each: "extra" in each.routes(30), "routed")
+        three.wait_on_all(lambda each: "extra" in each.routes(30), "routed")
         victim = three.followers()[0]
         others = [each for each in three if each is not victim]
         in_writing(victim, extra.address)
@@ -253,7 +253,7 @@ def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Group) -> Non
         spoilt = flip_a_byte(victim)
         victim.start()
         assert victim.routes(30) == {"a", "b", "extra"}  # Served from the last good registry.
-        said = victim.standing()
+        said = victim.cluster_view()
         assert said["state"] == "damaged"
         text = str(said) + victim.log()
         assert spoilt.name in text
@@ -278,30 +278,30 @@ def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Group) -> Non
 
 
 @pytest.mark.long
-def test_data_directory_restored_from_an_old_copy(three: Group, tmp_path: Path) -> None:
+def test_data_directory_restored_from_an_old_copy(three: Cluster, tmp_path: Path) -> None:
     """As after reverting a VM snapshot, the member has forgotten its later promises."""
     victim = three.followers()[0]
     victim.stop()
     shutil.copytree(victim.data_dir, tmp_path / "older")
-    leader = three.whole().leader()
+    leader = three.restore_all().leader()
     for weight in range(1, 6):
         assert writes(leader, weight=weight)
-    three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 5, "what was written")
+    three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 5, "what was written")
     victim.stop()
     victim.wipe()
     shutil.copytree(tmp_path / "older", victim.data_dir)
     victim.launch()
     until(
-        lambda: re.search("has lost entries|is older than", victim.standing()["detail"]),
+        lambda: re.search("has lost entries|is older than", victim.cluster_view()["detail"]),
         lambda: f"seen\n{three.log()}",
     )
     said = f"{victim.name} is not participating"
-    until(lambda: said in leader.standing()["detail"], "the others know")
+    until(lambda: said in leader.cluster_view()["detail"], "the others know")
     assert not leader.admin("/v1/cluster/ok-to-stop").json()["ok"]
     [other] = {*three} - {leader, victim}
     other.stop()
-    until(lambda: leader.standing()["state"] == "no-quorum", "one more is lost")
-    assert said in leader.standing()["detail"], "the detail names the member to repair"
+    until(lambda: leader.cluster_view()["state"] == "no-quorum", "one more is lost")
+    assert said in leader.cluster_view()["detail"], "the detail names the member to repair"
     other.launch()
     until(lambda: writes(leader), "there are enough again")
     victim.stop()
@@ -313,30 +313,30 @@ def test_data_directory_restored_from_an_old_copy(three: Group, tmp_path: Path) 
 # --- Suspended processes ---
 
 
-def test_suspended_leader_serves_no_stale_reads(three: Group) -> None:
+def test_suspended_leader_serves_no_stale_reads(three: Cluster) -> None:
     """During a five-second pause, its clients wait or use another member."""
     old = three.leader()
     others = three.followers()
     assert writes(old, weight=1)
     with loads(*three) as under:
-        with stopped(old.controller()):
+        with suspended(old.controller()):
             began = time.monotonic()
             until(lambda: writes(others[0], weight=2), "writes resume")
             until(partial(is_past, began + 5.0), "five seconds")
         # Its clock was paused too, so a read that relied on the clock would be stale.
         shown = old.backends(query="?consistent=true")
         assert shown[UNUSED]["weight"] == 2
-        three.formed()
+        three.wait_formed()
     assert [load.failures for load in under] == [[], [], []]
     assert writes(old, weight=3)
 
 
-def test_short_stalls_under_load_cost_no_election(three: Group) -> None:
+def test_short_stalls_under_load_cost_no_election(three: Cluster) -> None:
     leader = three.leader()
     term = leader.status()["term"]
     with loads(*three) as under:
         for pid in [each.controller() for each in three] * 2:
-            with stopped(pid):
+            with suspended(pid):
                 began = time.monotonic()
                 until(partial(is_past, began + 0.3), "0.3 s")
             until(lambda: writes(leader), "writes resume")

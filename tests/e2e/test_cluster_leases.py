@@ -9,27 +9,27 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import Answer, Backend, until
+from e2e.harness import Backend, HttpResponse, until
 
 TTL_SECONDS = 5
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
-    with running(Group(tmp_path_factory.mktemp("three"), config_of(farm[:1]))) as made:
+def three(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path_factory.mktemp("three"), config_of(farm[:1]))) as made:
         yield made
 
 
-def renew(instance: Instance, key: str) -> Answer:
+def renew(instance: Instance, key: str) -> HttpResponse:
     return instance.admin(f"/v1/upstreams/app/backends/{key}/renew", "POST", body={})
 
 
 class Service(threading.Thread):
     """Renews its lease through a different instance each time."""
 
-    def __init__(self, three: Group, key: str) -> None:
+    def __init__(self, three: Cluster, key: str) -> None:
         super().__init__(name=key)
         self.statuses: list[int] = []
         self._three = three
@@ -39,7 +39,7 @@ class Service(threading.Thread):
     def run(self) -> None:
         number = 0
         while not self._over.wait(TTL_SECONDS / 3):
-            instances = [each for each in self._three if each.runs]
+            instances = [each for each in self._three if each.is_running]
             number += 1
             # On failure, try the next instance.
             with contextlib.suppress(OSError, http.client.HTTPException):
@@ -52,7 +52,7 @@ class Service(threading.Thread):
 
 
 @pytest.mark.long
-def test_lease_renews_through_any_instance_and_then_expires(three: Group) -> None:
+def test_lease_renews_through_any_instance_and_then_expires(three: Cluster) -> None:
     key = "10.9.5.1:80"
     made = three.followers()[0].put(key, ttl=f"{TTL_SECONDS}s")
     assert made.status == 201, made.text
@@ -65,14 +65,14 @@ def test_lease_renews_through_any_instance_and_then_expires(three: Group) -> Non
         service.finish()
     assert set(service.statuses) == {200}
     assert three.leader().status()["revision"] == revision  # A renewal does not create a revision.
-    three.everywhere(lambda each: key in each.backends(), "still there")
-    three.everywhere(lambda each: key not in each.backends(), "gone")
+    three.wait_on_all(lambda each: key in each.backends(), "still there")
+    three.wait_on_all(lambda each: key not in each.backends(), "gone")
     assert three.leader().status()["revision"] == revision + 1
     gone = [renew(each, key) for each in three]
     assert [answer.status for answer in gone] == [404, 404, 404]
 
 
-def test_registering_again_does_not_undo_a_drain(three: Group) -> None:
+def test_registering_again_does_not_undo_a_drain(three: Cluster) -> None:
     key = "10.9.5.2:80"
     assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201
     path = f"/v1/upstreams/app/backends/{key}"
@@ -83,7 +83,7 @@ def test_registering_again_does_not_undo_a_drain(three: Group) -> None:
 
 
 @pytest.mark.long
-def test_new_leader_expires_no_lease_early(three: Group) -> None:
+def test_new_leader_expires_no_lease_early(three: Cluster) -> None:
     key = "10.9.5.3:80"
     assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201
     service = Service(three, key)
@@ -94,7 +94,7 @@ def test_new_leader_expires_no_lease_early(three: Group) -> None:
         leader.end()
         until(lambda: len(service.statuses) >= 6, "others take it", 40.0)
         leader.start()
-        three.formed()
+        three.wait_formed()
     finally:
         service.finish()
     # Without a leader, leases could neither be renewed nor expire.
@@ -102,7 +102,7 @@ def test_new_leader_expires_no_lease_early(three: Group) -> None:
     assert three["b"].admin(f"/v1/upstreams/app/backends/{key}", "DELETE").status == 200
 
 
-def test_mass_expiry_removes_only_some_backends(three: Group) -> None:
+def test_mass_expiry_removes_only_some_backends(three: Cluster) -> None:
     keys = [f"10.9.5.{number}:80" for number in range(10, 16)]
     for key in keys:
         assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201
@@ -117,6 +117,6 @@ def test_mass_expiry_removes_only_some_backends(three: Group) -> None:
     assert len(left) >= 4, left  # At most 30% of the six may be removed.
     key = sorted(found)[0]
     assert renew(three["c"], key).status == 200
-    three.everywhere(lambda each: not each.backends()[key].get("suspect"), "no longer suspect")
+    three.wait_on_all(lambda each: not each.backends()[key].get("suspect"), "no longer suspect")
     for key in left:
         three["a"].admin(f"/v1/upstreams/app/backends/{key}?force=true", "DELETE")

@@ -15,26 +15,26 @@ from typing import Any
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import Answer, Backend, until
+from e2e.harness import Backend, HttpResponse, until
 
 DOCS = Path(__file__).parents[2] / "docs/how-to/locks.md"
 PATIENCE = 90.0
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
-    with running(Group(tmp_path_factory.mktemp("three"), config_of(farm[:1]))) as made:
+def three(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path_factory.mktemp("three"), config_of(farm[:1]))) as made:
         yield made
 
 
-def take(instance: Instance, name: str, owner: str, wait: str = "0s") -> Answer:
+def take(instance: Instance, name: str, owner: str, wait: str = "0s") -> HttpResponse:
     body = {"owner": owner, "ttl": "5s"}
     return instance.admin(f"/v1/locks/{name}?wait={wait}", "PUT", body=body, timeout=PATIENCE)
 
 
-def give_up(instance: Instance, name: str, token: int) -> Answer:
+def give_up(instance: Instance, name: str, token: int) -> HttpResponse:
     return instance.admin(f"/v1/locks/{name}?token={token}", "DELETE", timeout=PATIENCE)
 
 
@@ -43,7 +43,7 @@ def holder(instance: Instance, name: str) -> dict[str, Any]:
     return dict(answer.json()) if answer.status == 200 else {}
 
 
-def test_the_cron_job_of_the_docs_runs_once(three: Group, tmp_path: Path) -> None:
+def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> None:
     """The job starts on three machines simultaneously, and on one whose clock is behind."""
     [line] = re.findall(r"^0 2 \* \* \* +(lb lock run .*)$", DOCS.read_text(), re.MULTILINE)
     ran = tmp_path / "ran"
@@ -78,7 +78,7 @@ def test_the_cron_job_of_the_docs_runs_once(three: Group, tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_lock_queue_survives_leader_loss(three: Group) -> None:
+def test_lock_queue_survives_leader_loss(three: Cluster) -> None:
     """The new leader serves the waiters on surviving instances in order."""
     leader = three.leader()
     one, two = three.followers()
@@ -100,7 +100,7 @@ def test_lock_queue_survives_leader_loss(three: Group) -> None:
         # The second holder neither releases nor renews the lock.
         assert third.result().json()["token"] > answer.json()["token"] > token
     leader.start()
-    three.formed()
+    three.wait_formed()
 
 
 class Shelf:
@@ -144,7 +144,7 @@ def add(instance: Instance, shelf: Shelf, lock: str, item: str, *, sleeps: bool 
             return item
 
 
-def add_all(three: Group, shelf: Shelf, lock: str) -> set[str]:
+def add_all(three: Cluster, shelf: Shelf, lock: str) -> set[str]:
     """Run three clients that each pause once while the others continue; return their additions."""
     slept = [threading.Event() for _ in range(3)]
 
@@ -165,7 +165,7 @@ def add_all(three: Group, shelf: Shelf, lock: str) -> set[str]:
 
 
 @pytest.mark.long
-def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Group) -> None:
+def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Cluster) -> None:
     fenced, bare = Shelf(fenced=True), Shelf(fenced=False)
     with ThreadPoolExecutor(2) as pool:
         safe = pool.submit(add_all, three, fenced, "fenced")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.conftest import MakeGroup
 from e2e.harness import free_ports, until
 
@@ -27,38 +27,38 @@ tokens = [
 
 
 @pytest.fixture
-def three(group: MakeGroup, plain: str) -> Group:
+def three(group: MakeGroup, plain: str) -> Cluster:
     return group(plain).start()
 
 
 def names(instance: Instance) -> set[str]:
-    return {each["name"] for each in instance.standing()["members"]}
+    return {each["name"] for each in instance.cluster_view()["members"]}
 
 
-def test_a_member_is_added_and_follows(three: Group, alone: Alone, plain: str) -> None:
+def test_a_member_is_added_and_follows(three: Cluster, alone: Alone, plain: str) -> None:
     fourth = alone("d")
-    [nobody] = free_ports(1)
-    fourth.configure(plain, {}, more=f'join = ["127.0.0.1:{nobody}"]')
+    [closed_port] = free_ports(1)
+    fourth.configure(plain, {}, more=f'join = ["127.0.0.1:{closed_port}"]')
     fourth.start()
-    assert fourth.standing()["state"] == "forming"
+    assert fourth.cluster_view()["state"] == "forming"
     path = "/v1/cluster/members/d"
     added = three.followers()[0].admin(path, "PUT", body={"address": fourth.peer_address})
     assert added.status in (200, 201, 202), added.text
-    until(lambda: fourth.standing()["state"] == "ok", lambda: f"it has joined\n{fourth.log()}")
+    until(lambda: fourth.cluster_view()["state"] == "ok", lambda: f"it has joined\n{fourth.log()}")
     assert names(three["a"]) == set("abcd")
     assert three["a"].voters() == set("abc")  # The cluster already has three voters.
     wrote = fourth.put("127.0.0.1:9", state="disabled")
     assert wrote.status == 201, wrote.text + fourth.log()
-    three.everywhere(lambda each: "127.0.0.1:9" in each.backends(), "known")
+    three.wait_on_all(lambda each: "127.0.0.1:9" in each.backends(), "known")
 
 
-def test_a_member_is_removed_and_knows_it(three: Group) -> None:
+def test_a_member_is_removed_and_knows_it(three: Cluster) -> None:
     gone = three.followers()[0]
     removed = three.leader().admin(f"/v1/cluster/members/{gone.name}", "DELETE")
     assert removed.status == 200, removed.text
     others = [each for each in three if each is not gone]
     until(lambda: all(gone.name not in names(each) for each in others), "it is out")
-    until(lambda: gone.standing()["state"] == "removed", lambda: f"it knows\n{gone.log()}")
+    until(lambda: gone.cluster_view()["state"] == "removed", lambda: f"it knows\n{gone.log()}")
     assert gone.admin("/readyz").status == 503
     assert gone.routes() == {"a", "b"}  # It still serves its clients.
     assert gone.put("127.0.0.1:9", state="disabled").status == 503
@@ -72,11 +72,13 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
     term = others[0].status()["term"]
     gone.end()
     gone.launch()
-    until(lambda: gone.standing()["state"] == "removed", lambda: f"it still knows\n{gone.log()}")
+    until(
+        lambda: gone.cluster_view()["state"] == "removed", lambda: f"it still knows\n{gone.log()}"
+    )
     assert others[0].status()["term"] == term
 
 
-def test_the_leader_is_removed(three: Group) -> None:
+def test_the_leader_is_removed(three: Cluster) -> None:
     leader = three.leader()
     left = three.followers()
     removed = left[0].admin(f"/v1/cluster/members/{leader.name}", "DELETE")
@@ -85,14 +87,14 @@ def test_the_leader_is_removed(three: Group) -> None:
     until(lambda: all(leader.name not in names(each) for each in left), "it is out")
 
 
-def test_leader_removes_itself(three: Group) -> None:
+def test_leader_removes_itself(three: Cluster) -> None:
     leader = three.leader()
     removed = leader.admin(f"/v1/cluster/members/{leader.name}", "DELETE")
     assert removed.status == 200, removed.text + leader.log()
-    until(lambda: leader.standing()["state"] == "removed", lambda: f"it knows\n{leader.log()}")
+    until(lambda: leader.cluster_view()["state"] == "removed", lambda: f"it knows\n{leader.log()}")
 
 
-def test_a_member_is_replaced(three: Group, plain: str) -> None:
+def test_a_member_is_replaced(three: Cluster, plain: str) -> None:
     """The member is removed while down, wiped, and restarted under the same name."""
     old = three.followers()[0]
     other = three.leader()
@@ -109,16 +111,16 @@ def test_a_member_is_replaced(three: Group, plain: str) -> None:
 
 
 def test_cloned_member_cannot_declare_its_peers_lost(
-    three: Group, alone: Alone, plain: str
+    three: Cluster, alone: Alone, plain: str
 ) -> None:
     """A rejection proves that the peers are alive. Otherwise a clone would split the cluster."""
     member, copy = three.followers()[0], alone("d")
     member.stop()
     shutil.copytree(member.data_dir, copy.data_dir)
-    three.whole()
+    three.restore_all()
     copy.configure(plain, three.members)
     copy.start()
-    until(lambda: "is a copy" in copy.standing()["detail"], lambda: f"it knows\n{copy.log()}")
+    until(lambda: "is a copy" in copy.cluster_view()["detail"], lambda: f"it knows\n{copy.log()}")
     others = sorted(copy.voters() - {member.name})  # The peers that it knew when it was cloned.
     answer = copy.admin("/v1/cluster/recover", "POST", body={"lost": others})
     assert answer.status == 409, answer.text
@@ -135,7 +137,7 @@ def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
         each.launch()
     assert three["a"].path.read_text().count("token = ") == 4
     boss = bearer("admin-0123456789abcdef")
-    three.everywhere(lambda each: each.admin("/readyz", fields=boss).status == 200, "ready")
+    three.wait_on_all(lambda each: each.admin("/readyz", fields=boss).status == 200, "ready")
 
     def voters() -> bool:
         said = three["a"].admin("/v1/cluster", fields=boss).json()
@@ -186,14 +188,14 @@ class Papers:
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
-        self._folder = folder
+        self._directory = folder
         self._authority = trustme.CA()
         self.authority = folder / "ca.pem"
         self._authority.cert_pem.write_to_path(self.authority)
 
     def of(self, name: str) -> str:
         """Return the [cluster] line for a member with this name."""
-        cert, key = self._folder / f"{name}.pem", self._folder / f"{name}.key"
+        cert, key = self._directory / f"{name}.pem", self._directory / f"{name}.key"
         made = self._authority.issue_cert(name, common_name=name)
         made.private_key_pem.write_to_path(key)
         key.chmod(0o600)
@@ -216,7 +218,7 @@ def test_members_authenticate_each_other_with_certificates(
         each.configure(plain, three.members, secret="", more=papers.of(each.name))
     three.start()
     assert three["b"].put("127.0.0.1:9", state="disabled").status == 201
-    three.everywhere(lambda each: "127.0.0.1:9" in each.backends(), "known")
+    three.wait_on_all(lambda each: "127.0.0.1:9" in each.backends(), "known")
     join = f'join = ["{three["a"].peer_address}"]\n'
     # A certificate from another CA, one for another name, and none at all.
     strangers = Papers(tmp_path / "strangers")

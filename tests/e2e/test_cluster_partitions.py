@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 from soak.netns import Wires, leave_the_network
 
-from e2e.cluster_harness import Group, Instance
-from e2e.harness import Answer, until
+from e2e.cluster_harness import Cluster, Instance
+from e2e.harness import HttpResponse, until
 
 UNUSED = "127.0.0.1:9"
 CONFIG = (
@@ -50,14 +50,14 @@ class Apart(Instance):
     def launch(self, *options: str, **more: Any) -> None:
         self._place.within(lambda: Instance.launch(self, *options, **more))
 
-    def admin(self, path: str, method: str = "GET", **more: Any) -> Answer:
+    def admin(self, path: str, method: str = "GET", **more: Any) -> HttpResponse:
         return self._place.within(lambda: Instance.admin(self, path, method, **more))
 
 
 class Web:
     """A cluster and the links between its members."""
 
-    def __init__(self, group: Group, wires: Wires) -> None:
+    def __init__(self, group: Cluster, wires: Wires) -> None:
         self.group = group
         self._wires = wires
         self._writes = 0
@@ -88,7 +88,7 @@ class Web:
         """Restore all links, and check that the members converge."""
         self.cut(set())
         self.group.leader()
-        self.group.agree("weight")
+        self.group.wait_for_agreement("weight")
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def web(tmp_path: Path) -> Iterator[Callable[[str], Web]]:
             switch = stack.enter_context(ThreadPoolExecutor(1))
             switch.submit(leave_the_network).result()
             more = f"voters = {len(names)}"
-            parts = partial(Group, tmp_path, CONFIG, names, network=wires, make=Apart, more=more)
+            parts = partial(Cluster, tmp_path, CONFIG, names, network=wires, make=Apart, more=more)
             group = switch.submit(parts).result()
             stack.callback(group.end)
             return Web(group.start(), wires)

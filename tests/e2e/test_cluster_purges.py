@@ -10,11 +10,11 @@ from typing import Self
 
 from e2e.cluster_harness import Instance
 from e2e.conftest import MakeGroup
-from e2e.harness import Answer, until
+from e2e.harness import HttpResponse, until
 from e2e.programs import lb
 
 
-def purge(instance: Instance, query: str = "", **said: str) -> Answer:
+def purge(instance: Instance, query: str = "", **said: str) -> HttpResponse:
     return instance.admin(f"/v1/cache/purges{query}", "POST", body=said, timeout=20.0)
 
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import trustme
 
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import TOKEN, Answer, Backend, ask, free_ports, until
+from e2e.harness import TOKEN, Backend, HttpResponse, ask, free_ports, until
 
 CA = trustme.CA()
 GOOD, OTHER = CA.issue_cert("web.example"), CA.issue_cert("other.example")
@@ -29,8 +29,8 @@ def backends() -> Iterator[list[Backend]]:
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory, backends: list[Backend]) -> Iterator[Group]:
-    made = Group(tmp_path_factory.mktemp("three"), config_of(backends[:1]), token=TOKEN)
+def three(tmp_path_factory: pytest.TempPathFactory, backends: list[Backend]) -> Iterator[Cluster]:
+    made = Cluster(tmp_path_factory.mktemp("three"), config_of(backends[:1]), token=TOKEN)
     for instance in made:
         [secure] = free_ports(1)
         instance.environ = {"PORT": str(instance.port), "SECURE": str(secure)}
@@ -57,11 +57,11 @@ backends = ["{backends[1].address}"]
 
 def put(instance: Instance, cert: trustme.LeafCert, key: trustme.LeafCert) -> None:
     """Give an instance a certificate and a key, which need not match."""
-    (instance.folder / "web.pem").write_bytes(cert.cert_chain_pems[0].bytes())
-    (instance.folder / "web.key").write_bytes(key.private_key_pem.bytes())
+    (instance.directory / "web.pem").write_bytes(cert.cert_chain_pems[0].bytes())
+    (instance.directory / "web.key").write_bytes(key.private_key_pem.bytes())
 
 
-def offer(instance: Instance, config: str, **more: Any) -> Answer:
+def offer(instance: Instance, config: str, **more: Any) -> HttpResponse:
     body = {"config": config, "name": "new.toml", **more}
     return instance.admin("/v1/rollouts", "POST", body=body, timeout=DECIDED_SECONDS)
 
@@ -75,7 +75,7 @@ def rollouts(instance: Instance) -> dict[str, Any]:
     return dict(instance.admin("/v1/rollouts", timeout=8.0).json())
 
 
-def hashes(three: Group) -> dict[str, str]:
+def hashes(three: Cluster) -> dict[str, str]:
     """Return each instance's config hash, once the first instance knows them all."""
 
     def known() -> dict[str, str]:
@@ -83,17 +83,17 @@ def hashes(three: Group) -> dict[str, str]:
         return own if shown(three["a"]) == own else {}
 
     def shown(instance: Instance) -> dict[str, str]:
-        return {each["name"]: each["config_hash"] for each in instance.standing()["members"]}
+        return {each["name"]: each["config_hash"] for each in instance.cluster_view()["members"]}
 
     return until(known, lambda: f"the hashes of all\n{three.log()}")
 
 
-def goes_by(instance: Instance, source: str) -> bool:
+def uses_config(instance: Instance, source: str) -> bool:
     return source in instance.admin("/v1/status", timeout=5.0).json()["config"]["source"]
 
 
 def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(
-    three: Group, config: str
+    three: Cluster, config: str
 ) -> None:
     asked = three.followers()[0]
     answer = offer(asked, config)
@@ -101,7 +101,7 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(
     rollout = answer.json()
     assert {each["rollout"] for each in rollout["members"].values()} == {rollout["id"]}
     for instance in three:
-        assert goes_by(instance, f"rollout {rollout['id']} (new.toml)")
+        assert uses_config(instance, f"rollout {rollout['id']} (new.toml)")
         assert instance.routes(3) == {"new"}
         kept = instance.data_dir / "rollout.toml"
         assert "${PORT}" in kept.read_text()
@@ -132,8 +132,8 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(
         assert not (instance.data_dir / "rollout.toml").exists()
 
 
-def test_a_certificate_that_one_instance_lacks(three: Group, config: str) -> None:
-    (three["c"].folder / "web.key").unlink()
+def test_a_certificate_that_one_instance_lacks(three: Cluster, config: str) -> None:
+    (three["c"].directory / "web.key").unlink()
     before = hashes(three)
     answer = offer(three["a"], config)
     put(three["c"], GOOD, GOOD)
@@ -150,7 +150,7 @@ class Offer(threading.Thread):
 
     def __init__(self, instance: Instance, config: str) -> None:
         super().__init__()
-        self.answer: Answer | None = None
+        self.answer: HttpResponse | None = None
         self._instance = instance
         self._config = config
         self.start()
@@ -172,7 +172,7 @@ def awaited(asked: Instance) -> list[str]:
     return [name for name, each in votes.items() if not each["vote"]]
 
 
-def test_member_that_dies_before_voting_is_not_awaited(three: Group, config: str) -> None:
+def test_member_that_dies_before_voting_is_not_awaited(three: Cluster, config: str) -> None:
     asked, slow = three.followers()
     put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
     operator = Offer(asked, config)
@@ -186,10 +186,10 @@ def test_member_that_dies_before_voting_is_not_awaited(three: Group, config: str
     )
     put(slow, GOOD, GOOD)
     slow.launch()
-    three.formed()
+    three.wait_formed()
 
 
-def test_the_leader_dies_while_others_vote(three: Group, config: str) -> None:
+def test_the_leader_dies_while_others_vote(three: Cluster, config: str) -> None:
     """Its vote is in the log, so it counts. After a restart it applies the outcome."""
     leader, (asked, slow) = three.leader(), three.followers()
     put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
@@ -201,13 +201,13 @@ def test_the_leader_dies_while_others_vote(three: Group, config: str) -> None:
     rollout = operator.outcome()
     assert asked.routes(3) == slow.routes(3) == {"new"}
     leader.launch()
-    three.formed()
-    until(lambda: goes_by(leader, f"rollout {rollout['id']}"), lambda: f"it\n{three.log()}")
+    three.wait_formed()
+    until(lambda: uses_config(leader, f"rollout {rollout['id']}"), lambda: f"it\n{three.log()}")
     assert leader.routes(3) == {"new"}
     act(asked, rollout["id"], "rollback")
 
 
-def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> None:
+def test_the_leader_dies_before_it_is_confirmed(three: Cluster, config: str) -> None:
     """The new leader rolls back on all members."""
     leader, asked = three.leader(), three.followers()[0]
     answer = offer(asked, config, confirm_within="2s")
@@ -217,7 +217,7 @@ def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> No
     for instance in others:
         until(lambda: instance.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")  # noqa: B023
     leader.launch()
-    three.formed()
+    three.wait_formed()
     # It may have died before applying the new config, so the old config alone proves nothing.
     why = "the rollout was not confirmed within 2 s"
     until(lambda: rollouts(leader)["rollouts"][0]["reason"] == why, lambda: f"it\n{three.log()}")
@@ -225,13 +225,13 @@ def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> No
 
 
 def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(
-    three: Group, config: str
+    three: Cluster, config: str
 ) -> None:
     newcomer = three.followers()[0]
     asked = next(each for each in three if each is not newcomer)
     newcomer.end()
     newcomer.wipe()
-    (newcomer.folder / "web.key").unlink()
+    (newcomer.directory / "web.key").unlink()
     rollout = offer(asked, config).json()
     assert newcomer.name not in rollout["votes"]
     newcomer.launch()
@@ -242,10 +242,10 @@ def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(
 
     until(named, lambda: f"{newcomer.name} named\n{three.log()}", DECIDED_SECONDS)
     newcomer.ready()
-    assert goes_by(newcomer, "lb.toml")
+    assert uses_config(newcomer, "lb.toml")
     put(newcomer, GOOD, GOOD)
     assert newcomer.admin("/v1/config/reload", "POST", timeout=30.0).status == 200
-    assert goes_by(newcomer, f"rollout {rollout['id']}")
+    assert uses_config(newcomer, f"rollout {rollout['id']}")
     assert rollouts(asked)["members"][newcomer.name]["problem"] == ""
     assert ask(int(newcomer.environ["PORT"])).text.strip() == "new"
     assert os.path.exists(newcomer.data_dir / "rollout.toml")

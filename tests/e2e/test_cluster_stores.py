@@ -7,7 +7,7 @@ from pathlib import Path
 from click.testing import CliRunner
 from store_servers import Etcd
 
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.conftest import config_of
 from e2e.harness import TOKEN, Backend, until
 from lb.cli.root import lb
@@ -29,13 +29,13 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
             each.launch()
         for each in pair:
             each.ready()
-        until(lambda: len(a.standing()["members"]) == 2, "both are members")
+        until(lambda: len(a.cluster_view()["members"]) == 2, "both are members")
         until(lambda: a.put(backends[1].address).status == 201, "it is written to")
         for each in pair:
             until(
-                lambda each=each: each.routes() == {"one", "two"},
+                lambda each=each: each.routes() == {"one", "two"},  # type: ignore[misc]
                 "both instances use the new backends",
-            )  # type: ignore[misc]
+            )
 
         server.kill()
         assert b.routes() == {"one", "two"}
@@ -62,7 +62,7 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
 
 def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Path) -> None:
     server, backend = Etcd(tmp_path), Backend("one")
-    group = Group(tmp_path, config_of([backend]), "ab", token=TOKEN)
+    group = Cluster(tmp_path, config_of([backend]), "ab", token=TOKEN)
     a = group["a"]
     try:
         server.start()
@@ -88,8 +88,9 @@ def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Pa
             assert reloaded["needs_restart"] == []
         for each in group:
             until(
-                lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200, "writes resume"
-            )  # type: ignore[misc]
+                lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200,  # type: ignore[misc]
+                "writes resume",
+            )
         assert a.put("10.9.9.9:80", weight=3).json()["revision"] > before + 1_000_000
         assert [each.workers() for each in group] == workers
         assert a.routes() == {"one"}

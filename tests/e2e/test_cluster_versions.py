@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from next_version import NEXT
 
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.conftest import MakeGroup
-from e2e.harness import Answer, copy_of_package, until
-from lb.registry import LEVEL
+from e2e.harness import HttpResponse, copy_of_package, until
+from lb.registry import FEATURE_LEVEL
 
 SAYS = "\nLEVEL = {}\n"  # The source line that declares the feature level.
 BRINGS = f"""
@@ -25,13 +25,13 @@ def make_next_version(folder: Path) -> dict[str, str]:
     copy_of_package(folder)
     values, package = (folder / "lb" / "registry" / name for name in ("values.py", "__init__.py"))
     text = values.read_text()
-    assert SAYS.format(LEVEL) in text
-    values.write_text(text.replace(SAYS.format(LEVEL), SAYS.format(NEXT)))
+    assert SAYS.format(FEATURE_LEVEL) in text
+    values.write_text(text.replace(SAYS.format(FEATURE_LEVEL), SAYS.format(NEXT)))
     package.write_text(package.read_text() + BRINGS)
     return {"PYTHONPATH": str(folder)}
 
 
-def take(instance: Instance, name: str) -> Answer:
+def take(instance: Instance, name: str) -> HttpResponse:
     body = {"owner": "test", "ttl": "30s"}
     return instance.admin(f"/v1/locks/{name}", "PUT", body=body, timeout=20.0)
 
@@ -48,22 +48,24 @@ def test_two_versions_form_one_cluster(group: MakeGroup, plain: str, tmp_path: P
     assert (refused.status, refused.json()["code"]) == (409, "needs-upgrade"), refused.text
     assert refused.json()["detail"].endswith(": c")
     assert three["a"].put("10.9.9.1:80", weight=3).status == 201
-    three.everywhere(lambda each: "10.9.9.1:80" in each.backends(), "known to both versions")
+    three.wait_on_all(lambda each: "10.9.9.1:80" in each.backends(), "known to both versions")
 
     renew_program(three, three["c"], newer)
     renew_program(three, three["a"])
     assert three["a"].put("10.9.9.2:80").status == 201, "it was taken back, and follows as before"
     renew_program(three, three["a"], newer)
     until(lambda: take(three["a"], "x").status == 201, "the last one is upgraded")
-    three.everywhere(lambda each: each.admin("/v1/locks/x").status == 200, "known to all")
+    three.wait_on_all(lambda each: each.admin("/v1/locks/x").status == 200, "known to all")
 
 
-def renew_program(three: Group, instance: Instance, environ: dict[str, str] | None = None) -> None:
+def renew_program(
+    three: Cluster, instance: Instance, environ: dict[str, str] | None = None
+) -> None:
     """Switch an instance to this version or another one."""
     instance.end()
     instance.environ = environ or {}
     instance.start()
-    three.formed()
+    three.wait_formed()
 
 
 def test_upgrade_can_be_rolled_back(alone: Callable[[str], Instance], tmp_path: Path) -> None:
@@ -76,6 +78,6 @@ def test_upgrade_can_be_rolled_back(alone: Callable[[str], Instance], tmp_path: 
         one.start()
         assert one.put(f"10.9.9.{number}:80").status == 201
         assert len(one.backends()) == number + 1
-        assert (one.standing()["downgrade_window_s"] > 0) == (environ is newer)
+        assert (one.cluster_view()["downgrade_window_s"] > 0) == (environ is newer)
     assert take(one, "x").status == 201
-    assert one.standing()["downgrade_window_s"] == 0
+    assert one.cluster_view()["downgrade_window_s"] == 0

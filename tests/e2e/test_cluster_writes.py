@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from chaos.clients import read_frame
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, Answer, Backend, until
+from e2e.harness import PATIENCE, Backend, HttpResponse, until
 
 UNUSED = "127.0.0.1:9"
 MORE = """
@@ -30,9 +30,9 @@ def farm() -> Iterator[dict[str, Backend]]:
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory, farm: dict[str, Backend]) -> Iterator[Group]:
+def three(tmp_path_factory: pytest.TempPathFactory, farm: dict[str, Backend]) -> Iterator[Cluster]:
     """A cluster shared by all tests here. Each test uses its own names."""
-    with running(Group(tmp_path_factory.mktemp("three"), config(farm))) as made:
+    with running(Cluster(tmp_path_factory.mktemp("three"), config(farm))) as made:
         yield made
 
 
@@ -41,14 +41,14 @@ def config(farm: dict[str, Backend], *names: str) -> str:
     return config_of(chosen, listener='upstream = "app"') + MORE
 
 
-def everywhere(three: Group, key: str, what: str, value: object) -> None:
+def everywhere(three: Cluster, key: str, what: str, value: object) -> None:
     """Wait until every instance reports the given state of a backend."""
-    three.everywhere(
+    three.wait_on_all(
         lambda each: each.backends().get(key, {}).get(what) == value, f"{what} of {key} is {value}"
     )
 
 
-def test_written_anywhere_routed_everywhere(three: Group, farm: dict[str, Backend]) -> None:
+def test_written_anywhere_routed_everywhere(three: Cluster, farm: dict[str, Backend]) -> None:
     for writer, name in zip(three, "pqr", strict=True):
         answer = writer.put(farm[name].address, query="?wait=all")
         assert answer.status == 201, answer.text
@@ -61,11 +61,11 @@ def test_written_anywhere_routed_everywhere(three: Group, farm: dict[str, Backen
     for writer, name in zip(three, "pqr", strict=True):
         path = f"/v1/upstreams/app/backends/{farm[name].address}"
         assert writer.admin(path, "DELETE").status == 200
-    three.everywhere(lambda each: each.routes() == {"a", "b"}, "gone")
+    three.wait_on_all(lambda each: each.routes() == {"a", "b"}, "gone")
 
 
 def test_write_is_acknowledged_once_the_receiving_instance_applies_it(
-    three: Group, farm: dict[str, Backend]
+    three: Cluster, farm: dict[str, Backend]
 ) -> None:
     follower = three.followers()[0]
     path = f"/v1/upstreams/app/backends/{farm['p'].address}"
@@ -82,7 +82,7 @@ def test_write_is_acknowledged_once_the_receiving_instance_applies_it(
         assert "p" not in follower.routes()
 
 
-def test_conditions_hold_across_instances(three: Group) -> None:
+def test_conditions_hold_across_instances(three: Cluster) -> None:
     a, b, c = three
     made = a.put("10.9.1.1:80", state="disabled")
     revision = made.json()["backend"]["revision"]
@@ -96,8 +96,8 @@ def test_conditions_hold_across_instances(three: Group) -> None:
     everywhere(three, "10.9.1.1:80", "weight", 2)
 
 
-def test_a_retried_write_is_done_once_wherever_it_goes(three: Group) -> None:
-    def put(instance: Instance, weight: int) -> Answer:
+def test_a_retried_write_is_done_once_wherever_it_goes(three: Cluster) -> None:
+    def put(instance: Instance, weight: int) -> HttpResponse:
         return instance.admin(
             "/v1/upstreams/app/backends/10.9.1.2:80",
             "PUT",
@@ -112,13 +112,13 @@ def test_a_retried_write_is_done_once_wherever_it_goes(three: Group) -> None:
     everywhere(three, "10.9.1.2:80", "weight", 7)
 
 
-def test_a_write_that_changes_nothing_takes_no_revision(three: Group) -> None:
+def test_a_write_that_changes_nothing_takes_no_revision(three: Cluster) -> None:
     first = three["a"].put("10.9.1.3:80", state="disabled").json()["revision"]
     again = three["b"].put("10.9.1.3:80", state="disabled").json()["revision"]
     assert again == first
 
 
-def test_several_backends_in_one_revision(three: Group) -> None:
+def test_several_backends_in_one_revision(three: Cluster) -> None:
     keys = ["10.9.1.4:80", "10.9.1.5:80"]
     for key in keys:
         three["a"].put(key, state="disabled")
@@ -131,7 +131,7 @@ def test_several_backends_in_one_revision(three: Group) -> None:
         everywhere(three, key, "revision", revision)
 
 
-def test_write_cannot_empty_an_upstream(three: Group) -> None:
+def test_write_cannot_empty_an_upstream(three: Cluster) -> None:
     path = "/v1/upstreams/spare/backends/127.0.0.1:9"
     for each in three:
         refused = each.admin(path, "PATCH", body={"state": "draining"})
@@ -141,7 +141,7 @@ def test_write_cannot_empty_an_upstream(three: Group) -> None:
     assert three["c"].admin(path, "PATCH", body={"state": "active"}).status == 200
 
 
-def test_author_of_a_change_is_known_on_every_member(three: Group) -> None:
+def test_author_of_a_change_is_known_on_every_member(three: Cluster) -> None:
     three["b"].put("10.9.1.6:80", state="disabled", query="?note=for%20the%20test")
     everywhere(three, "10.9.1.6:80", "weight", 1)
     for each in three:
@@ -149,20 +149,20 @@ def test_author_of_a_change_is_known_on_every_member(three: Group) -> None:
         assert (by["member"], by["note"]) == ("b", "for the test")
 
 
-def test_consistent_reads_see_what_was_written_elsewhere(three: Group) -> None:
+def test_consistent_reads_see_what_was_written_elsewhere(three: Cluster) -> None:
     for number in range(1, 31):
         writer, reader = list(three)[number % 3], list(three)[(number + 1) % 3]
         assert writer.put("10.9.1.7:80", state="disabled", weight=number).status in (200, 201)
         assert reader.backends(query="?consistent=true")["10.9.1.7:80"]["weight"] == number
 
 
-def test_cluster_status_view(three: Group) -> None:
+def test_cluster_status_view(three: Cluster) -> None:
     shown = three["a"].admin("/v1/upstreams/app?view=cluster").json()
     text = json.dumps(shown)
     assert all(f'"{name}"' in text for name in "abc"), text
 
 
-def test_bad_writes_change_nothing(three: Group) -> None:
+def test_bad_writes_change_nothing(three: Cluster) -> None:
     before = three.leader().status()["revision"]
     bad: list[tuple[str, object, int]] = [
         ("nowhere/backends/10.9.2.1:80", {"weight": 1}, 404),
@@ -203,7 +203,7 @@ class Stream:
         self._connection.close()
 
 
-def test_events_are_the_same_everywhere_and_can_be_resumed(three: Group) -> None:
+def test_events_are_the_same_everywhere_and_can_be_resumed(three: Cluster) -> None:
     first = three["a"].put("10.9.3.0:80", state="disabled").json()["revision"]
     for number in range(1, 10):
         writer = list(three)[number % 3]
@@ -224,7 +224,7 @@ def test_events_are_the_same_everywhere_and_can_be_resumed(three: Group) -> None
 
 
 def test_same_edit_in_all_config_files_is_applied_once(
-    three: Group, farm: dict[str, Backend]
+    three: Cluster, farm: dict[str, Backend]
 ) -> None:
     """A late reload does not undo API changes made in the meantime."""
     members = three.members
@@ -234,7 +234,7 @@ def test_same_edit_in_all_config_files_is_applied_once(
     reload = three["a"].admin("/v1/config/reload", "POST", body={})
     assert reload.status == 200, reload.text
     everywhere(three, q, "source", "file")
-    three.everywhere(lambda each: "q" in each.routes(), "q is routed to")
+    three.wait_on_all(lambda each: "q" in each.routes(), "q is routed to")
     path = f"/v1/upstreams/app/backends/{q}"
     assert three["b"].admin(path, "PATCH", body={"state": "draining"}).status == 200
     revision = three.leader().status()["revision"]
@@ -247,4 +247,4 @@ def test_same_edit_in_all_config_files_is_applied_once(
         three[name].configure(config(farm), members)
         assert three[name].admin("/v1/config/reload", "POST", body={}).status == 200
     assert three.leader().status()["revision"] == revision + 1
-    three.everywhere(lambda each: q not in each.backends(), "q is removed")
+    three.wait_on_all(lambda each: q not in each.backends(), "q is removed")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import PATIENCE, ROOT, Backend, alive, ask, free_ports, until
+from e2e.harness import PATIENCE, ROOT, Backend, ask, free_ports, is_alive, until
 from e2e.programs import Command
 
 GROUP_PATIENCE = 60.0  # Three instances start concurrently on a possibly busy machine.
@@ -24,7 +24,7 @@ def session(command: Command) -> set[int]:
     found = set()
     for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(OSError):
-            if os.getsid(pid) == command.process.pid and alive(pid):
+            if os.getsid(pid) == command.process.pid and is_alive(pid):
                 found.add(pid)
     return found
 
@@ -38,10 +38,10 @@ def start(tmp_path: Path) -> Iterator[list[Command]]:
         each.end()
 
 
-def demo(started: list[Command], folder: Path) -> tuple[Command, int, int]:
+def demo(started: list[Command], directory: Path) -> tuple[Command, int, int]:
     proxy, admin, toys = free_ports(3)
     words = ("--port", proxy, "--admin-port", admin, "--backend-port", min(toys, 65_000))
-    each = Command(folder, "demo", *map(str, words), program=True)
+    each = Command(directory, "demo", *map(str, words), program=True)
     started.append(each)
 
     def greeted() -> bool:
@@ -121,9 +121,11 @@ def test_second_demo_reports_that_the_first_is_running(
     start: list[Command], tmp_path: Path
 ) -> None:
     _, proxy, admin = demo(start, tmp_path)
-    folder = tmp_path / "second"
-    folder.mkdir()
-    second = Command(folder, "demo", "--port", str(proxy), "--admin-port", str(admin), program=True)
+    directory = tmp_path / "second"
+    directory.mkdir()
+    second = Command(
+        directory, "demo", "--port", str(proxy), "--admin-port", str(admin), program=True
+    )
     start.append(second)
 
     assert second.process.wait(PATIENCE) == 7
@@ -164,12 +166,12 @@ def test_run_serves_a_directory_without_a_config_file(start: list[Command], tmp_
 # --- Cluster demo ---
 
 
-def group_demo(started: list[Command], folder: Path) -> tuple[Command, list[int], list[int]]:
+def group_demo(started: list[Command], directory: Path) -> tuple[Command, list[int], list[int]]:
     """Start the cluster demo on unused ranges of three consecutive ports."""
     row = ports_in_a_row(10)
     proxies, admins = row[:3], row[3:6]
     words = ("--port", proxies[0], "--admin-port", admins[0], "--backend-port", row[6])
-    each = Command(folder, "demo", "--cluster", *map(str, words), program=True)
+    each = Command(directory, "demo", "--cluster", *map(str, words), program=True)
     started.append(each)
 
     def greeted() -> bool:
@@ -209,11 +211,11 @@ def advice(each: Command, *words: str) -> str:
     return line
 
 
-def tried(line: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def tried(line: str, directory: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         line,
         shell=True,
-        cwd=folder,
+        cwd=directory,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
@@ -283,13 +285,13 @@ def test_demo_does_not_import_code_from_the_working_directory(
 ) -> None:
     """Python searches there first, and it may be /tmp or an unpacked archive."""
     ran = tmp_path / "ran"
-    folder = tmp_path / "folder"
-    folder.mkdir()
+    directory = tmp_path / "folder"
+    directory.mkdir()
     for name in ("click", "orjson", "uvloop", "pydantic"):
-        (folder / f"{name}.py").write_text(f"open({str(ran)!r}, 'a').write({name!r} + ' ')\n")
+        (directory / f"{name}.py").write_text(f"open({str(ran)!r}, 'a').write({name!r} + ' ')\n")
     proxy, admin, toys = free_ports(3)
     words = ("--port", proxy, "--admin-port", admin, "--backend-port", min(toys, 65_000))
-    started = Command(folder, "demo", *map(str, words), program=True)
+    started = Command(directory, "demo", *map(str, words), program=True)
     start.append(started)
 
     until(

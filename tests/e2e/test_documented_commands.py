@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import PATIENCE, ROOT, TOKEN
 
 PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
@@ -39,8 +39,8 @@ STUBS = ("systemctl", "migrate.sh")
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
-    made = Group(tmp_path_factory.mktemp("pages"), SITE, token=TOKEN)
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    made = Cluster(tmp_path_factory.mktemp("pages"), SITE, token=TOKEN)
     for instance in made:
         instance.environ = {"PORT": str(instance.port)}
     try:
@@ -50,17 +50,17 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
 
 
 @pytest.fixture(scope="module")
-def desk(three: Group, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def desk(three: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the operator's working directory for the first instance."""
-    folder = tmp_path_factory.mktemp("desk")
-    (folder / "lb").write_text(f'#!/bin/sh\nexec {sys.executable} -m lb.cli "$@"\n')
-    (folder / ".curlrc").write_text(f'header = "Authorization: Bearer {TOKEN}"\n')
+    directory = tmp_path_factory.mktemp("desk")
+    (directory / "lb").write_text(f'#!/bin/sh\nexec {sys.executable} -m lb.cli "$@"\n')
+    (directory / ".curlrc").write_text(f'header = "Authorization: Bearer {TOKEN}"\n')
     for name in STUBS:
-        (folder / name).write_text("#!/bin/sh\n")
+        (directory / name).write_text("#!/bin/sh\n")
     for name in ("lb", *STUBS):
-        (folder / name).chmod(0o755)
-    (folder / "new.toml").write_text(SITE + 'balance = "random"\n')
-    return folder
+        (directory / name).chmod(0o755)
+    (directory / "new.toml").write_text(SITE + 'balance = "random"\n')
+    return directory
 
 
 def lines_of(page: Path) -> list[str]:
@@ -97,7 +97,7 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_commands_do_what_their_page_says(three: Group, desk: Path, page: str) -> None:
+def test_commands_do_what_their_page_says(three: Cluster, desk: Path, page: str) -> None:
     for line in lines_of(ROOT / f"docs/{page}.md"):
         if line.startswith("lb lock break"):
             three["b"].admin("/v1/locks/migrate", "PUT", body={"owner": "b", "ttl": "1h"})

@@ -5,13 +5,13 @@ from __future__ import annotations
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from e2e.conftest import Shared, config_of
-from e2e.harness import PATIENCE, Answer, Backend, Daemon, until
+from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, until
 from e2e.programs import Command
 
 
 def command(one: Daemon, *words: str) -> Command:
     """Start a command against an instance."""
-    return Command(one.folder, *words, "--admin", f"http://127.0.0.1:{one.admin_port}")
+    return Command(one.directory, *words, "--admin", f"http://127.0.0.1:{one.admin_port}")
 
 
 def active(one: Daemon) -> int:
@@ -20,7 +20,7 @@ def active(one: Daemon) -> int:
     return sum(int(each["in_flight"]) for each in plain["backends"])
 
 
-def hold(one: Daemon, backend: Backend, pool: ThreadPoolExecutor) -> list[Future[Answer]]:
+def hold(one: Daemon, backend: Backend, pool: ThreadPoolExecutor) -> list[Future[HttpResponse]]:
     """Hold a request on a backend. Other backends may receive one in the process."""
     running = []
     while not backend.holding.is_set():

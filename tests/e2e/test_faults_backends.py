@@ -17,7 +17,7 @@ import pytest
 import trustme
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, loaded, until
+from e2e.harness import PATIENCE, Backend, Daemon, under_load, until
 
 OLD = datetime.datetime(2001, 1, 1, tzinfo=datetime.UTC)
 SLOW = "/slow"
@@ -97,7 +97,7 @@ def raw() -> Iterator[MakeRaw]:
         yield make
 
 
-def beside(backends: list[Backend], slow: str, timeouts: str) -> str:
+def config_with_slow(backends: list[Backend], slow: str, timeouts: str) -> str:
     """Return a config with one route to a slow backend, and all others to a healthy one."""
     return (
         config_of(backends[1:], listener='upstream = "app"')
@@ -119,15 +119,17 @@ def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make)
     late.answer = lambda handler: bool(  # type: ignore[method-assign]
         handler.rfile.readline() and late.hold.wait(PATIENCE)
     )
-    one = daemon(beside(backends, late.address, 'response_header = "400ms"'), workers=1).start()
-    with loaded(one.port) as load:
+    one = daemon(
+        config_with_slow(backends, late.address, 'response_header = "400ms"'), workers=1
+    ).start()
+    with under_load(one.port) as load:
         for number in range(1, 4):
             began = time.monotonic()
             answer = one.ask(SLOW)
             assert answer.status == 504
             assert 0.4 <= time.monotonic() - began < SOON
             assert late.connections == number, "tried once, over a connection of its own"
-        load.more(20)
+        load.wait_for_more(20)
     assert load.failures == []
     plain = one.admin(f"/v1/upstreams/slow/backends/{late.address}").json()
     assert plain["errors"] == 3
@@ -145,7 +147,7 @@ def test_trickled_response_headers_time_out(
             slow.pause(0.1)
 
     slow = raw(trickle)
-    one = shared(beside(backends, slow.address, 'response_header = "600ms"'))
+    one = shared(config_with_slow(backends, slow.address, 'response_header = "600ms"'))
     began = time.monotonic()
     assert one.ask(SLOW).status == 504
     assert time.monotonic() - began < SOON
@@ -166,7 +168,9 @@ def test_trickled_response_body_times_out_only_when_it_stalls(
             slow.pause(silence)
 
     slow = raw(trickle)
-    one = shared(beside(backends, slow.address, 'response_header = "5s", stall = "700ms"'))
+    one = shared(
+        config_with_slow(backends, slow.address, 'response_header = "5s", stall = "700ms"')
+    )
     began = time.monotonic()
     assert one.ask(SLOW).text == "a long story"
     assert time.monotonic() - began > 1.4, "twice the time that it may be silent"
@@ -208,8 +212,8 @@ def test_hanging_or_wrong_check_responses_mark_the_backend_down(
     for words, each in bad.items():
         until(lambda each=each: f"app/{each.address} is unhealthy" in one.log(), "a verdict")  # type: ignore[misc]
         assert any(each.address in line and words in line for line in one.log().splitlines())
-    with loaded(one.port) as load:
-        load.more(50)
+    with under_load(one.port) as load:
+        load.wait_for_more(50)
     assert (load.failures, set(load.answers)) == ([], {"well"})
     assert [each.most_at_once for each in bad.values()] == [1, 1, 1]
 

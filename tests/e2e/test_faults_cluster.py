@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.cluster_harness import Group, Instance, running
+from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import MakeGroup, config_of
-from e2e.harness import PATIENCE, Backend, Load, copy_of_package, loaded, until
+from e2e.harness import PATIENCE, Backend, Load, copy_of_package, under_load, until
 
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
@@ -37,9 +37,9 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
+def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Cluster]:
     """A cluster in which each member has its own disk and wall clock."""
-    made = Group(tmp_path_factory.mktemp("three"), config_of(farm))
+    made = Cluster(tmp_path_factory.mktemp("three"), config_of(farm))
     clock = next(CLOCK, None)
     with contextlib.ExitStack() as stack:
         for each in made:
@@ -61,18 +61,18 @@ def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> It
 
 
 @pytest.fixture
-def three(lasting: Group) -> Group:
-    return lasting.whole()
+def three(lasting: Cluster) -> Cluster:
+    return lasting.restore_all()
 
 
 @contextlib.contextmanager
-def in_use(group: Group) -> Iterator[list[Load]]:
+def in_use(group: Cluster) -> Iterator[list[Load]]:
     """Keep all instances under light load, and check that no request fails."""
     with contextlib.ExitStack() as stack:
-        under = [stack.enter_context(loaded(each.port, clients=2)) for each in group]
+        under = [stack.enter_context(under_load(each.port, clients=2)) for each in group]
         yield under
         for load in under:
-            load.more(10)
+            load.wait_for_more(10)
     assert [load.failures for load in under] == [[], [], []]
 
 
@@ -107,7 +107,7 @@ def slow_disk(*instances: Instance) -> Iterator[None]:
             each.communicate(timeout=PATIENCE)
 
 
-def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Group) -> None:
+def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Cluster) -> None:
     """Two fast members suffice. If all are slow, only writes are affected."""
     leader = three.leader()
     term = leader.status()["term"]
@@ -147,7 +147,7 @@ def write_much(instance: Instance) -> int:
     return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
 
 
-def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None:
+def test_full_disks_move_leadership_and_then_reject_writes(three: Cluster) -> None:
     """A leader with a full disk transfers leadership. If all disks are full, writes fail."""
     for key in BULKY:
         assert write(three["a"], key) in (200, 201)
@@ -161,7 +161,7 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None
         while three.leader() is first and next(writes) is not None:
             assert write_much(first) in (200, 503)
         full = f"{first.name}: the disk of node.data_dir is nearly full"
-        three.everywhere(lambda each: full in each.standing()["detail"], "whose disk it is")
+        three.wait_on_all(lambda each: full in each.cluster_view()["detail"], "whose disk it is")
         until(lambda: write(first, weight=1) in (200, 201), lambda: f"goes on\n{three.log()}")
         fillers += [fill(each) for each in three if each is not first]
         refused = False
@@ -179,7 +179,7 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None
         for filler in fillers:
             filler.unlink()
         until(lambda: write(three["b"], weight=3) in (200, 201), "there is room again")
-    three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 3, "what was written last")
+    three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 3, "what was written last")
     assert [each.controller() for each in three] == controllers, "no controller crashed"
 
 
@@ -187,12 +187,12 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None
 
 
 def clock_file(instance: Instance) -> Path:
-    return instance.folder / "clock"
+    return instance.directory / "clock"
 
 
 def set_clock(instance: Instance, offset: int) -> None:
     """Step an instance's wall clock, leaving its monotonic clock unchanged."""
-    new = instance.folder / "clock.new"
+    new = instance.directory / "clock.new"
     new.write_text(f"{offset:+d}\n")
     new.replace(clock_file(instance))
 
@@ -204,7 +204,7 @@ def stamp(instance: Instance) -> float:
     return float(instance.backends()[UNUSED]["changed"]["at"])
 
 
-def test_wall_clock_jumps_do_not_affect_timers(three: Group) -> None:
+def test_wall_clock_jumps_do_not_affect_timers(three: Cluster) -> None:
     """Leases, elections and health checks use the monotonic clock."""
     if "LD_PRELOAD" not in three["a"].environ:
         pytest.skip("faketime is not installed: it comes with `make test`")
@@ -222,7 +222,7 @@ def test_wall_clock_jumps_do_not_affect_timers(three: Group) -> None:
         for each in three.followers():
             set_clock(each, HOUR)
         assert write(three.followers()[0], weight=999) == 200
-        three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 999, "it is there")
+        three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 999, "it is there")
         assert three.leader() is leader
         assert leader.status()["term"] == term
         assert time.monotonic() - leased > 15.0 or "10.9.8.1:80" in leader.backends()
@@ -241,7 +241,7 @@ def test_wall_clock_jumps_do_not_affect_timers(three: Group) -> None:
 # --- Files ----------------------------------------------------------------------------------------
 
 
-def test_removing_the_cluster_section_takes_effect_at_restart(three: Group) -> None:
+def test_removing_the_cluster_section_takes_effect_at_restart(three: Cluster) -> None:
     """After the restart, the instance serves its last known state and commits nothing."""
     victim = three.followers()[0]
     others = [each for each in three if each is not victim]
@@ -265,8 +265,10 @@ def test_removing_the_cluster_section_takes_effect_at_restart(three: Group) -> N
     assert victim.stop() == 0
     victim.write(whole)
     victim.start()
-    three.formed()
-    three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 7, "it knows what it missed")
+    three.wait_formed()
+    three.wait_on_all(
+        lambda each: each.backends()[UNUSED]["weight"] == 7, "it knows what it missed"
+    )
 
 
 # --- Versions -------------------------------------------------------------------------------------
@@ -288,7 +290,7 @@ def test_mixed_builds_work_unless_their_protocols_are_incompatible(
     other.environ["PYTHONPATH"] = str(package)
     three.start()
     assert write(other) == 201
-    three.everywhere(lambda each: UNUSED in each.backends(), "written by the newer, known to all")
+    three.wait_on_all(lambda each: UNUSED in each.backends(), "written by the newer, known to all")
     assert other.stop() == 0
     assert SPOKEN in text
     handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))

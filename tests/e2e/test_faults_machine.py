@@ -22,7 +22,7 @@ import pytest
 import trustme
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, loaded, until
+from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, under_load, until
 from e2e.programs import nginx, pressed, program, serving
 from e2e.test_overload import memory
 
@@ -75,9 +75,9 @@ def test_ephemeral_port_exhaustion_does_not_blame_the_backend(tmp_path: Path) ->
     in_namespace(lambda: without_ports(tmp_path))
 
 
-def without_ports(folder: Path) -> None:
+def without_ports(directory: Path) -> None:
     backend = Backend("a")
-    one = Daemon(folder, config_of([backend]), workers=1)
+    one = Daemon(directory, config_of([backend]), workers=1)
     try:
         one.start()
         set_port_range(50_000, 50_000 + PORTS - 1)
@@ -117,7 +117,7 @@ def ip(*words: str) -> None:
     subprocess.run([program("ip"), *words], check=True, capture_output=True)
 
 
-def without_interface(folder: Path) -> None:
+def without_interface(directory: Path) -> None:
     ip("link", "add", "here", "type", "veth", "peer", "name", "there")
     ip("addr", "add", "10.97.0.1/24", "dev", "here")
     ip("link", "set", "here", "up")
@@ -125,13 +125,13 @@ def without_interface(folder: Path) -> None:
     config = config_of([backend])
     (port,) = free_ports(1)
     second = f'[listener.second]\naddress = "10.97.0.1:{port}"\nupstream = "app"\n'
-    one = Daemon(folder, config.replace("[upstream", 'upstream = "app"\n[upstream') + second)
+    one = Daemon(directory, config.replace("[upstream", 'upstream = "app"\n[upstream') + second)
     try:
         one.start()
         assert one.ask().status == 200
-        with loaded(one.port) as load:
+        with under_load(one.port) as load:
             ip("link", "del", "here")
-            load.more(20)
+            load.wait_for_more(20)
             assert one.admin("/v1/config/reload", "POST").status == 200
             one.write(one.config.replace(second, ""))
             assert one.admin("/v1/config/reload", "POST").status == 200
@@ -139,7 +139,7 @@ def without_interface(folder: Path) -> None:
             refused = one.admin("/v1/config/reload", "POST")
             assert refused.status != 200, "no instance has that address now"
             assert "10.97.0.1" in refused.text
-            load.more(20)
+            load.wait_for_more(20)
         assert load.failures == []
     finally:
         one.end()
@@ -151,13 +151,13 @@ def test_a_machine_without_ipv6(tmp_path: Path) -> None:
     in_namespace(lambda: without_ipv6(tmp_path))
 
 
-def without_ipv6(folder: Path) -> None:
+def without_ipv6(directory: Path) -> None:
     (SETTINGS / "ipv6/conf/all/disable_ipv6").write_text("1")
     backend = Backend("a")
     try:
         for number, (address, works) in enumerate({":{port}": True, "[::1]:{port}": False}.items()):
             config = config_of([backend]).replace("127.0.0.1:{port}", address)
-            one = Daemon(folder / str(number), config)
+            one = Daemon(directory / str(number), config)
             try:
                 one.launch()
                 if works:
@@ -193,16 +193,16 @@ def test_workers_with_little_memory(tmp_path: Path, daemon: Make) -> None:
         for pid in one.workers():
             most = address_space(pid) + SPARE
             resource.prlimit(pid, resource.RLIMIT_AS, (most, most))
-        with loaded(one.port) as load:
+        with under_load(one.port) as load:
             assert len(one.ask("/files/big").body) == BODY
             upload = one.ask("/sink", "POST", body="x" * (BODY // 4))
             assert upload.text == f"a {BODY // 4 + 2} http", "with the quotes of JSON"
-            load.more(20)
+            load.wait_for_more(20)
         assert load.failures == []
         poor, well = one.workers()
         resource.prlimit(poor, resource.RLIMIT_AS, (SPARE, SPARE))
-        with loaded(one.port, 8, fresh=True) as load:
-            load.more(200)
+        with under_load(one.port, 8, fresh=True) as load:
+            load.wait_for_more(200)
         assert well in one.workers()
         if poor in one.workers():
             os.kill(poor, signal.SIGKILL)
@@ -248,12 +248,12 @@ def test_cpu_starvation_does_not_mark_backends_unhealthy(
 
 def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain: str) -> None:
     """Fault 47: `lb check` reports the problem before a reload would."""
-    folder = tmp_path / "one"
-    folder.mkdir()
+    directory = tmp_path / "one"
+    directory.mkdir()
     cert = trustme.CA().issue_cert("a.example")
-    cert.cert_chain_pems[0].write_to_path(folder / "a.pem")
-    cert.private_key_pem.write_to_path(folder / "a.key")
-    (folder / "a.key").chmod(0)
+    cert.cert_chain_pems[0].write_to_path(directory / "a.pem")
+    cert.private_key_pem.write_to_path(directory / "a.key")
+    (directory / "a.key").chmod(0)
     tls = 'tls = { cert = "a.pem", key = "a.key" }\n'
     one = daemon(plain.replace("[upstream", f"{tls}[upstream"))
     words = [sys.executable, "-m", "lb.cli", "check", "-c", str(one.path)]
@@ -265,7 +265,7 @@ def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain
     assert said.returncode == 3, said.stderr
     assert "a.key" in said.stderr
     assert "permission denied for the user" in said.stderr
-    assert f"`chmod u+rX {folder}/a.key`" in said.stderr
+    assert f"`chmod u+rX {directory}/a.key`" in said.stderr
 
 
 def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
@@ -321,16 +321,18 @@ def test_thousands_of_connections_in_time_wait(tmp_path: Path) -> None:
     in_namespace(lambda: with_ends_waiting(tmp_path))
 
 
-def with_ends_waiting(folder: Path) -> None:
+def with_ends_waiting(directory: Path) -> None:
     backend = Backend("a")
-    one = Daemon(folder, config_of([backend]).replace("[upstream", CLOSES + "[upstream"), workers=1)
+    one = Daemon(
+        directory, config_of([backend]).replace("[upstream", CLOSES + "[upstream"), workers=1
+    )
     try:
         one.start()
         assert one.ask("/own").status == 204
         (worker,) = one.workers()
         open_before = descriptors(worker)
         before = memory(worker)
-        script = folder / "close.lua"
+        script = directory / "close.lua"
         script.write_text('wrk.headers["Connection"] = "close"\nwrk.path = "/own"\n')
         while waiting_ends() < CLOSED:
             with pressed(one.port, seconds=1, script=script) as wrk:

@@ -21,7 +21,16 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Answer, Backend, Daemon, alive, loaded, offspring, until
+from e2e.harness import (
+    PATIENCE,
+    Backend,
+    Daemon,
+    HttpResponse,
+    child_pids,
+    is_alive,
+    under_load,
+    until,
+)
 from e2e.programs import lb, pressed
 
 RELOADS = int(os.environ.get("RELOADS", "16"))
@@ -53,7 +62,7 @@ def metric(daemon: Daemon, name: str) -> float:
 
 def test_killed_worker_is_replaced_quickly(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         for _ in range(3):
             victim = one.workers()[0]
             os.kill(victim, signal.SIGKILL)
@@ -62,7 +71,7 @@ def test_killed_worker_is_replaced_quickly(daemon: Make, plain: str) -> None:
             until(lambda: len(one.children("worker")) == 2, "another is started")
             assert time.monotonic() - at < SOON
             one.ready()
-            load.more(20)
+            load.wait_for_more(20)
     refused = [each for each in load.failures if "Refused" in each]
     assert not refused, "its queue is never closed"
     assert len(load.failures) <= 3 * 4  # Each kill may fail the in-flight requests of four clients.
@@ -78,7 +87,7 @@ def test_stale_socket_of_a_killed_supervisor_does_not_block_a_restart(
     one.send(signal.SIGKILL)
     one.wait()
     one.start()  # Restart immediately, while the old children may still be exiting.
-    until(lambda: not any(map(alive, children)), "the old ones end")
+    until(lambda: not any(map(is_alive, children)), "the old ones end")
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(PATIENCE)
         client.connect(str(path))
@@ -148,7 +157,7 @@ class Posting:
         while not self._over.is_set():
             try:
                 connection.request("POST", "/", b"x" * 1000)
-                answer = Answer(connection.getresponse())
+                answer = HttpResponse(connection.getresponse())
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(repr(error))
                 connection.close()
@@ -192,7 +201,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
 ) -> None:
     to_app = 'upstream = "app"\nplugins = "stamp"\n[plugins]\ndirs = "plugins"\n'
     one = daemon(config_of(backends, listener=to_app), node='drain_timeout = "1s"')
-    plugin = one.folder / "plugins" / "stamp.py"
+    plugin = one.directory / "plugins" / "stamp.py"
     plugin.parent.mkdir()
     plugin.write_text(PLUGIN.format(number=0))
     one.start()
@@ -221,10 +230,10 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
         reload()
     processes = [one.supervisor, one.controller(), *one.workers()]
     before = [(descriptors(pid), memory(pid)) for pid in processes]
-    with loaded(one.port, fresh=True) as load, posting(one.port) as posts:
+    with under_load(one.port, fresh=True) as load, posting(one.port) as posts:
         for _ in range(max(4, RELOADS // 4) * 4):
             reload()
-        load.more(10)
+        load.wait_for_more(10)
     assert (load.failures, posts.failures) == ([], [])
     assert posts.done > 0
     assert [one.supervisor, one.controller(), *one.workers()] == processes
@@ -243,7 +252,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
 @pytest.mark.long
 def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
-    answers: list[Answer] = []
+    answers: list[HttpResponse] = []
 
     def reload() -> None:
         answers.append(one.admin("/v1/config/reload", "POST", body={}))
@@ -251,13 +260,13 @@ def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]
     one.write(config_of(backends, 'balance = "random"'))
     # Up to eight reloads can be queued.
     threads = [threading.Thread(target=reload) for _ in range(3)]
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         for thread in threads:
             thread.start()
             one.send(signal.SIGHUP)
         for thread in threads:
             thread.join(PATIENCE)
-        load.more(20)
+        load.wait_for_more(20)
     assert load.failures == []
     assert {answer.status for answer in answers} == {200}
     changes = [answer.json()["changed"] for answer in answers]
@@ -290,11 +299,11 @@ def test_config_that_cannot_be_applied_changes_nothing(
               + more.replace("{taken}", taken))  # fmt: skip
     processes = [one.controller(), *one.workers()]
     before = [descriptors(pid) for pid in processes]
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         said = lb(one, "reload", config=False)
         assert said.status != 0
         assert says.replace("{taken}", taken) in said.err
-        load.more(20)
+        load.wait_for_more(20)
     assert load.failures == []
     assert [one.controller(), *one.workers()] == processes
     assert one.ask("/x").status == 200
@@ -315,17 +324,17 @@ def test_config_that_cannot_be_applied_changes_nothing(
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 1 MB."""
-    folder = tmp_path / "small"
-    folder.mkdir()
+    directory = tmp_path / "small"
+    directory.mkdir()
     done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(folder)],
+        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(directory)],
         capture_output=True,
         check=False,
     )
     if done.returncode:
         pytest.skip("no file system can be mounted here")
-    yield folder
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 def dropped(daemon: Daemon) -> float:
@@ -338,10 +347,10 @@ def test_full_disk_drops_log_lines_but_no_requests(
     access, own = small_disk / "access.log", small_disk / "lb.log"
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'
     one = daemon(logs + plain).start()
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         until(lambda: dropped(one) > 0, "lines are dropped, and counted", 3 * PATIENCE)
         one.send(signal.SIGHUP)  # The reload writes to the full log.
-        load.more(200)
+        load.wait_for_more(200)
         count = dropped(one)
         until(lambda: dropped(one) > count, "and more of them")
         access.rename(small_disk / "access.log.1")
@@ -357,8 +366,8 @@ def test_full_disk_drops_log_lines_but_no_requests(
 def test_dev_full_for_both_logs(daemon: Make, plain: str) -> None:
     one = daemon(f'[access_log]\noutput = "/dev/full"\n[log]\noutput = "/dev/full"\n{plain}')
     one.start()
-    with loaded(one.port) as load:
-        load.more(200)
+    with under_load(one.port) as load:
+        load.wait_for_more(200)
         os.kill(one.workers()[0], signal.SIGKILL)  # Trigger a log message.
         one.ready()
     assert len(load.failures) <= 4
@@ -378,12 +387,12 @@ def test_unread_log_pipes_do_not_block_the_daemon(
     if reader == "gone":
         os.close(ours)
     long = "/" + "x" * 3000  # Megabytes of lines are buffered before any is dropped.
-    with pressed(one.port, long, seconds=200) as wrk, loaded(one.port) as load:
+    with pressed(one.port, long, seconds=200) as wrk, under_load(one.port) as load:
         until(lambda: dropped(one) > 0, "lines are dropped, and counted")
-        load.more(100)
+        load.wait_for_more(100)
         one.send(signal.SIGHUP)
         one.send(signal.SIGUSR1)
-        load.more(100)
+        load.wait_for_more(100)
         assert wrk.runs
     assert load.failures == []
     one.send(signal.SIGTERM)
@@ -398,9 +407,9 @@ def test_logs_are_rotated_under_load(daemon: Make, plain: str, tmp_path: Path) -
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'
     one = daemon(logs + plain).start()
     kept: list[Path] = []
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         for number in range(5):
-            load.more(50)
+            load.wait_for_more(50)
             for path in (access, own):
                 until(path.exists, f"{path} is there")
                 kept.append(path.with_suffix(f".{number}"))
@@ -416,5 +425,5 @@ def test_logs_are_rotated_under_load(daemon: Make, plain: str, tmp_path: Path) -
         path.read_bytes().count(b'"path":"/"') for path in [*kept, access] if "access" in path.name
     )
     assert lines == load.done  # Every line is in one of the files.
-    held = [pid for pid in offspring(os.getpid()) if pid == one.supervisor and alive(pid)]
+    held = [pid for pid in child_pids(os.getpid()) if pid == one.supervisor and is_alive(pid)]
     assert not held

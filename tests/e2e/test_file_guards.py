@@ -63,13 +63,13 @@ def write(directory: Path, names: tuple[str, ...], text: str) -> None:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    folder = tmp_path_factory.mktemp("guards")
-    write(folder / "site", GUARDED, SECRET)
-    write(folder / "site", PUBLIC, "public")
-    (folder / "alias").symlink_to("site")
-    (folder / "site/link.txt").symlink_to("report.html")
-    (folder / "site/linked").symlink_to("@staff")
-    made = Daemon(folder, LISTENER + ROUTES, workers=1)
+    work_dir = tmp_path_factory.mktemp("guards")
+    write(work_dir / "site", GUARDED, SECRET)
+    write(work_dir / "site", PUBLIC, "public")
+    (work_dir / "alias").symlink_to("site")
+    (work_dir / "site/link.txt").symlink_to("report.html")
+    (work_dir / "site/linked").symlink_to("@staff")
+    made = Daemon(work_dir, LISTENER + ROUTES, workers=1)
     try:
         yield made.start()
     finally:
@@ -133,13 +133,13 @@ plugins = {{ use = "basic_auth", file = "{tmp_path}/one/users" }}
         *("lb.toml.old", "conf.d/new.toml", "access.log.1", "old/access.log.2.gz"),
         *("access-20260101.log", "out.log.1", "xdg/accord-lb/acme/a.key"),
     )
-    write(one.folder, ("users",), f"a:{HASH}\n")
-    write(one.folder, ("conf.d/a.toml",), "")
+    write(one.directory, ("users",), f"a:{HASH}\n")
+    write(one.directory, ("conf.d/a.toml",), "")
     (tmp_path / "current").symlink_to("one")
     one.start()
-    write(one.folder, private, f"# {SECRET}")
-    write(one.folder, ("a.txt", "access.html", "docs/lb.toml"), "one")
-    os.link(one.path, one.folder / "hard-link.txt")
+    write(one.directory, private, f"# {SECRET}")
+    write(one.directory, ("a.txt", "access.html", "docs/lb.toml"), "one")
+    os.link(one.path, one.directory / "hard-link.txt")
     both: tuple[str, ...] = (*private, "lb.toml", "users", "conf.d/a.toml")
 
     def served(*names: str) -> list[str]:

@@ -55,11 +55,11 @@ def test_plugins_set_paths_headers_and_request_ids(shared: Shared) -> None:
 
 
 def test_error_responses_get_browser_headers_too(shared: Shared) -> None:
-    (nobody,) = free_ports(1)
+    (closed_port,) = free_ports(1)
     with recording(Recorder(headers={"Access-Control-Allow-Origin": "*"}, body=b"in")) as app:
         cors = '{ use = "cors", origins = "https://a.example", credentials = true }'
         text = config_with(app.address, {"/": cors})
-        text += f'[upstream.gone]\nbackends = ["127.0.0.1:{nobody}"]\n'
+        text += f'[upstream.gone]\nbackends = ["127.0.0.1:{closed_port}"]\n'
         text += f'[route.gone]\npath = "/gone"\nupstream = "gone"\nplugins = [{cors}]\n'
         made = shared(text)
         friend, stranger = {"Origin": "https://a.example"}, {"Origin": "https://b.example"}
@@ -81,7 +81,7 @@ def test_error_responses_get_browser_headers_too(shared: Shared) -> None:
 
 def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[Backend]) -> None:
     made = daemon("")
-    switch = made.folder / "closed"
+    switch = made.directory / "closed"
     made.write(
         config_with(
             backends[0].address,

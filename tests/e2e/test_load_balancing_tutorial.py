@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from e2e.harness import Daemon, Load, ask, free_ports, loaded, until
+from e2e.harness import Daemon, Load, ask, free_ports, under_load, until
 from e2e.programs import Reply, Server, curl, file_server, lb, nginx, pressed, refuses, serving
 
 TEXT = b"".join(b"%06d what a file is made of\n" % number for number in range(4000))
@@ -38,15 +38,15 @@ class Job:
     """The daemon and its backends."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
+        self.directory = folder
         self.a, self.b = (nginx(folder / name, name) for name in "ab")
         self.python = file_server(folder / "python")
         self.movie = random.Random(3).randbytes(MOVIE_BYTES)
         for server in (self.a, self.b):
-            (server.folder / "files" / "text.txt").write_bytes(TEXT)
-        (self.a.folder / "files" / "movie").write_bytes(self.movie)
-        (self.b.folder / "files" / "movie").write_bytes(self.movie)
-        within = self.python.folder / "python"
+            (server.directory / "files" / "text.txt").write_bytes(TEXT)
+        (self.a.directory / "files" / "movie").write_bytes(self.movie)
+        (self.b.directory / "files" / "movie").write_bytes(self.movie)
+        within = self.python.directory / "python"
         within.mkdir(exist_ok=True)
         (within / "text.txt").write_bytes(TEXT)
         self.daemon = Daemon(folder / "daemon", self.config())
@@ -59,7 +59,7 @@ class Job:
     def curl(self, path: str, *words: str, stdin: bytes | None = None) -> Reply:
         """Send a request through the daemon with curl."""
         url = f"http://127.0.0.1:{self.daemon.port}{path}"
-        return curl(self.folder, *words, url, stdin=stdin)
+        return curl(self.directory, *words, url, stdin=stdin)
 
     def shown(self, server: Server, upstream: str = "web") -> dict[str, Any]:
         """Return the admin API's view of a backend."""
@@ -106,7 +106,7 @@ def test_head_returns_a_length_and_no_body(job: Job, path: str) -> None:
 
 
 def test_an_upload(job: Job) -> None:
-    upload = job.folder / "upload"
+    upload = job.directory / "upload"
     upload.write_bytes(job.movie[: 3 * 1024 * 1024])
     reply = job.curl("/sink", "-H", "Expect:", "--data-binary", f"@{upload}")
     assert reply.status == 200
@@ -122,7 +122,7 @@ def test_an_upload_of_unknown_length_arrives_as_it_was_sent(job: Job) -> None:
     taken = [
         found.read_bytes()
         for server in (job.a, job.b)
-        for found in (server.folder / "files").glob("taken-*")
+        for found in (server.directory / "files").glob("taken-*")
     ]
     assert len(taken) == 2
     assert all(each == sent for each in taken)
@@ -136,7 +136,7 @@ def test_http2_upgrade_offer_is_not_forwarded(job: Job) -> None:
 
 
 def test_a_client_that_waits_for_100_continue(job: Job) -> None:
-    upload = job.folder / "upload"
+    upload = job.directory / "upload"
     upload.write_bytes(bytes(2 * 1024 * 1024))
     words = ("-v", "-H", "Expect: 100-continue", "--expect100-timeout", "15")
     reply = job.curl("/sink", *words, "--data-binary", f"@{upload}")
@@ -206,22 +206,22 @@ def become(job: Job, server: Server, health: str) -> None:
 def only_from(load: Load, names: set[str]) -> bool:
     """Whether the next responses come from exactly these backends."""
     before = load.answers.copy()
-    load.more(40)
+    load.wait_for_more(40)
     return set(load.answers - before) == names
 
 
 def test_a_backend_is_killed_and_revived_and_no_request_is_lost(job: Job) -> None:
     daemon = job.daemon
-    with loaded(daemon.port) as load, pressed(daemon.port, seconds=4, connections=24) as wrk:
+    with under_load(daemon.port) as load, pressed(daemon.port, seconds=4, connections=24) as wrk:
         for server, other in ((job.a, "b"), (job.b, "a")):
-            load.more(100)
+            load.wait_for_more(100)
             server.kill()
             become(job, server, "unhealthy")
             until(lambda other=other: only_from(load, {other}), f"only {other} answers")  # type: ignore[misc]
             server.start()
             become(job, server, "healthy")
             until(lambda: only_from(load, {"a", "b"}), "both answer again")
-        load.more(100)
+        load.wait_for_more(100)
         answered, bad = wrk.result()
     assert load.failures == []
     assert bad == []
@@ -233,14 +233,14 @@ def test_a_backend_is_killed_and_revived_and_no_request_is_lost(job: Job) -> Non
 
 def test_a_reload_that_adds_a_backend_a_route_and_a_listener_under_load(job: Job) -> None:
     daemon = job.daemon
-    third = nginx(job.folder / "c", "c")
+    third = nginx(job.directory / "c", "c")
     (port,) = free_ports(1)
     config = job.config(
         f'[route.new]\npath = "/new"\nrespond = {{ status = 204 }}\n'
         f'[listener.second]\naddress = "127.0.0.1:{port}"\nupstream = "python"\n'
     ).replace(f'"{job.b.address}"', f'"{job.b.address}", "{third.address}"')
     assert job.curl("/new").text in "ab"
-    with serving(third), loaded(daemon.port) as load, pressed(daemon.port, seconds=4) as wrk:
+    with serving(third), under_load(daemon.port) as load, pressed(daemon.port, seconds=4) as wrk:
         daemon.write(config)
         said = lb(daemon, "reload")
         assert (said.status, said.err) == (0, "done\n")

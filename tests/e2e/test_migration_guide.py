@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make
-from e2e.harness import PATIENCE, ROOT, Answer, Backend, ask, free_ports, until
+from e2e.harness import PATIENCE, ROOT, Backend, HttpResponse, ask, free_ports, until
 from e2e.programs import program
 
 PAGE = (ROOT / "docs/how-to/migrating.md").read_text()
@@ -90,7 +90,7 @@ def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, 
     ours = daemon(text.replace('":80"', '"127.0.0.1:{port}"'))
     ours.start()
 
-    def get(path: str, host: str = "example.com") -> Answer:
+    def get(path: str, host: str = "example.com") -> HttpResponse:
         return ask(ours.port, path, fields={"Host": host})
 
     assert get("/a%20b?x", "www.example.com").headers["Location"] == "https://example.com/a%20b?x"

@@ -19,17 +19,17 @@ from hypothesis import strategies as st
 from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi import checks
 
-from e2e.cluster_harness import Group
+from e2e.cluster_harness import Cluster
 from e2e.harness import PATIENCE, Daemon
-from lb.admin.server import document
+from lb.admin.server import openapi_document
 
 EXAMPLES = int(os.environ.get("API_EXAMPLES", "6"))  # Per operation.
-API = schemathesis.openapi.from_dict(document())
+API = schemathesis.openapi.from_dict(openapi_document())
 # Operations that stop the instance or never finish. Other tests cover them.
 LEFT_OUT = {"POST /v1/stop", "POST /v1/upgrade", "GET /v1/events"}
 OPERATIONS = {
     label: API[path][method.upper()]
-    for path, methods in document()["paths"].items()
+    for path, methods in openapi_document()["paths"].items()
     for method in methods
     if (label := f"{method.upper()} {path}") not in LEFT_OUT
 }
@@ -71,7 +71,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     """A follower in a three-member cluster."""
-    group = Group(tmp_path_factory.mktemp("api"), SITE)
+    group = Cluster(tmp_path_factory.mktemp("api"), SITE)
     try:
         made = group.start().followers()[0]
         furnish(made)
@@ -116,7 +116,7 @@ def hold_to(instance: Daemon, label: str) -> None:
 
 def test_every_path_parameter_is_documented() -> None:
     """Generated clients have no argument for an undocumented parameter."""
-    for path, methods in document()["paths"].items():
+    for path, methods in openapi_document()["paths"].items():
         named = set(re.findall(r"{(\w+)}", path))
         for operation in methods.values():
             described = {each["name"] for each in operation["parameters"] if each["in"] == "path"}

@@ -7,7 +7,7 @@ import signal
 from typing import Any
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import Backend, Daemon, alive, loaded, until
+from e2e.harness import Backend, Daemon, is_alive, under_load, until
 
 REFUSING = "127.0.0.1:1"
 BUSY = "503 Service Unavailable"
@@ -30,18 +30,18 @@ def test_failing_backend_is_ejected_on_all_workers_and_returns(
 ) -> None:
     bad, _ = backends
     one = shared(config_of(backends, rule("2s")))
-    with loaded(one.port, fresh=True) as load:
-        load.more(100)
+    with under_load(one.port, fresh=True) as load:
+        load.wait_for_more(100)
         assert counted(one, bad.address) == 0, "a first burst is to be seen as a rise"
         bad.status = BUSY
         until(lambda: ejected(one, bad.address), "the ejection")
         before = bad.requests
-        load.more(100)
+        load.wait_for_more(100)
         assert bad.requests - before <= 3, "only what was on its way, or a trial"
         bad.status = "200 OK"
         until(lambda: not ejected(one, bad.address), "its return")
         before = bad.requests
-        load.more(100)
+        load.wait_for_more(100)
         assert bad.requests > before
     assert "it returns 502, 503 or 504" in one.log()
     assert "is no longer ejected: it is responding again" in one.log()
@@ -106,7 +106,7 @@ def test_ejections_outlive_reloads_and_processes(backends: list[Backend], daemon
     until(lambda: "reloaded" in one.log(), "the reload")
     for pid in (one.controller(), *one.workers()):
         os.kill(pid, signal.SIGKILL)
-        until(lambda gone=pid: not alive(gone), "its end")  # type: ignore[misc]
+        until(lambda gone=pid: not is_alive(gone), "its end")  # type: ignore[misc]
         one.workers()
         until(lambda: one.admin("/readyz").status == 200, "ready again")
         for _ in range(10):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, config_of
-from e2e.harness import ROOT, Backend, Daemon, loaded, until
+from e2e.harness import ROOT, Backend, Daemon, under_load, until
 from e2e.programs import lb
 
 PAGE = ROOT / "docs" / "how-to" / "writing-plugins.md"
@@ -51,10 +51,10 @@ class Trouble(Plugin[None]):
 
 
 def write_plugin(daemon: Daemon, name: str, text: str) -> None:
-    folder = daemon.folder / "plugins"
-    folder.mkdir(mode=0o755, exist_ok=True)
-    (folder / f"{name}.py").write_text(text)
-    (folder / f"{name}.py").chmod(0o644)
+    directory = daemon.directory / "plugins"
+    directory.mkdir(mode=0o755, exist_ok=True)
+    (directory / f"{name}.py").write_text(text)
+    (directory / f"{name}.py").chmod(0o644)
 
 
 def with_plugins(backends: list[Backend], uses: str) -> str:
@@ -93,7 +93,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     made.write(written + more)
     checked = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "plugins"],
-        cwd=made.folder, capture_output=True, text=True, check=False,
+        cwd=made.directory, capture_output=True, text=True, check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )  # fmt: skip
     assert checked.returncode == 0, checked.stdout
@@ -108,7 +108,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     )
     assert made.ask("/shop/tea").text == "a"
     assert made.ask("/loud/x").text in ("a", "A")
-    tea = made.folder / "plugins" / "tea.py"
+    tea = made.directory / "plugins" / "tea.py"
     tea.write_text(tea.read_text().replace("I am a teapot", "Still a teapot"))
     made.admin("/v1/config/reload", "POST", body={})
     assert made.ask("/shop/coffee").text == "Still a teapot.\n"
@@ -125,14 +125,14 @@ def test_plugin_code_reloads_under_load_without_failed_requests(
     made = daemon(with_plugins(backends, '"mark"'))
     write_plugin(made, "mark", MARK.format(mark="0"))
     made.start()
-    with loaded(made.port) as load:
+    with under_load(made.port) as load:
         for number in range(1, RELOADS + 1):
             write_plugin(made, "mark", MARK.format(mark=number))
             answer = made.admin("/v1/config/reload", "POST", body={})
             assert answer.status == 200, answer.text
             assert answer.json()["changed"] == ["plugin mark has new code"]
             assert made.ask().headers["X-Mark"] == str(number)
-            load.more(20)
+            load.wait_for_more(20)
     assert not load.failures
     assert "Traceback" not in made.log()
 
@@ -166,10 +166,10 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
     write_plugin(made, "trouble", TROUBLE)
     made.start()
     bad = {"X-Bad": "1"}
-    with loaded(made.port) as load:
+    with under_load(made.port) as load:
         for _ in range(6):
             assert made.ask("/raise", fields=bad).status == 500
-        load.more(50)
+        load.wait_for_more(50)
     assert not load.failures
     assert re.search(r"plugin trouble \(route.bad\) failed in on_request at \S+trouble.py:12, "
                      r"request \S+: LookupError: nothing there", made.log())  # fmt: skip

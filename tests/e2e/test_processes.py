@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Answer, Backend, Daemon, alive, loaded, until
+from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, is_alive, under_load, until
 from e2e.programs import refuses
 
 HEALTH = 'health = { path = "/healthz", interval = "60s" }'
@@ -35,12 +35,12 @@ def test_it_serves(shared: Shared, plain: str) -> None:
 
 def test_a_killed_controller_costs_no_request(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
-    with loaded(one.port) as load:
+    with under_load(one.port) as load:
         before = one.controller()
         os.kill(before, signal.SIGKILL)
         until(lambda: one.controller() != before, "another controller")
         one.ready()
-        load.more(200)
+        load.wait_for_more(200)
     assert load.failures == []
     # Health statuses were restored from the worker config snapshot. A restarted check would show
     # "checking" only briefly, so inspect the requests instead.
@@ -82,11 +82,11 @@ def test_killed_worker_is_replaced_immediately(daemon: Make, plain: str) -> None
 
 def test_killed_workers_lose_only_in_flight_requests(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
-    with loaded(one.port, clients=8) as load:
+    with under_load(one.port, clients=8) as load:
         victim = one.workers()[0]
         os.kill(victim, signal.SIGKILL)
         until(lambda: victim not in one.workers(), "another worker")
-        load.more(200)
+        load.wait_for_more(200)
     # Each client had one request in flight, and a new connection may have hit the old queue.
     assert len(load.failures) <= 16, load.failures
 
@@ -148,7 +148,7 @@ def test_killed_supervisor_does_not_block_a_restart(daemon: Make, plain: str) ->
     children = [one.controller(), *one.workers()]
     one.send(signal.SIGKILL)
     one.wait()
-    until(lambda: not any(map(alive, children)), "the others end")
+    until(lambda: not any(map(is_alive, children)), "the others end")
     one.start()
     assert answers(one, 20) == {"a", "b"}
 
@@ -211,7 +211,7 @@ def test_a_graceful_stop(daemon: Make, plain: str, number: signal.Signals) -> No
     children = [one.controller(), *one.workers()]
     one.send_all(number)  # Signal the process group as a terminal does. Children must ignore it.
     assert one.wait() == 0
-    assert not any(map(alive, children))
+    assert not any(map(is_alive, children))
     assert "Traceback" not in one.log()
 
 
@@ -222,7 +222,7 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
     config = config_of(backends, listener=listener)
     one = daemon(config, workers=1, node='shutdown_delay = "2s"').start()
     assert one.ask("/-/ready").status == 200  # Probing readiness makes the grace period apply.
-    got: list[Answer] = []
+    got: list[HttpResponse] = []
     client = threading.Thread(target=lambda: got.append(one.ask("/hold")))
     client.start()
     until(lambda: any(backend.holding.is_set() for backend in backends), "the request is in flight")
@@ -299,7 +299,7 @@ def test_a_stop_while_it_starts(daemon: Make, plain: str) -> None:
 def test_hup_reloads_listeners_included(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     old = one.port
-    with loaded(old) as load:
+    with under_load(old) as load:
         two = daemon("", name="unused")  # Only used to get a free port.
         one.port = two.port
         second = config_of(backends).replace("[listener.web]", "[listener.other]")
@@ -309,7 +309,7 @@ def test_hup_reloads_listeners_included(daemon: Make, backends: list[Backend]) -
         one.write(both)
         one.send(signal.SIGHUP)
         until(lambda: answers(one, 10) == {"a", "b"}, "the new listener serves both")
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
     one.write(config_of(backends))
     one.send(signal.SIGHUP)

@@ -10,7 +10,7 @@ import pytest
 
 from e2e.cluster_harness import Instance
 from e2e.conftest import Make, MakeGroup, config_of
-from e2e.harness import ROOT, Backend, loaded, until
+from e2e.harness import ROOT, Backend, under_load, until
 from e2e.programs import lb
 from versions.record import archives, unpacked
 
@@ -35,15 +35,15 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     before = one.admin("/v1/status").json()["version"]
     assert before == version.name.removesuffix(".tar.xz")
     shutil.copytree(program / "lb", tmp_path / "then")
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         for source in (ROOT / "lb", tmp_path / "then"):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
             until(
                 lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left"
             )
-            one.upgraded()
-            load.more(50)
+            one.wait_upgraded()
+            load.wait_for_more(50)
     assert load.failures == []
     assert one.admin("/v1/status").json()["version"] == before
 
@@ -61,9 +61,9 @@ def test_recorded_version_runs_in_a_mixed_cluster(
         return lambda each: f"10.9.9.{number}:80" in each.backends()
 
     for number, leader in enumerate("bca"):
-        until(lambda: three["a"].standing()["quorum"], "a quorum")
+        until(lambda: three["a"].cluster_view()["quorum"], "a quorum")
         moved = three["a"].admin("/v1/cluster/transfer-leader", "POST", body={"to": leader})
         assert moved.status == 200, moved.text
         for name in "abc":
             assert three[name].put(f"10.9.9.{number}:80", weight=number + 1).status in (200, 201)
-        three.everywhere(known(number), "known to all")
+        three.wait_on_all(known(number), "known to all")

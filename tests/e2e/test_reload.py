@@ -16,7 +16,7 @@ import pytest
 
 from e2e.body_streams import HUGE, end_of
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Answer, Backend, Daemon, ask, free_ports, loaded, until
+from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, ask, free_ports, under_load, until
 from e2e.programs import lb, refuses
 
 LISTENER = '[listener.{name}]\naddress = "127.0.0.1:{port}"\nupstream = "app"\n'
@@ -44,15 +44,15 @@ def kept(port: int) -> Iterator[http.client.HTTPConnection]:
         yield connection
 
 
-def get(connection: http.client.HTTPConnection, path: str = "/") -> Answer:
+def get(connection: http.client.HTTPConnection, path: str = "/") -> HttpResponse:
     connection.request("GET", path)
-    return Answer(connection.getresponse())
+    return HttpResponse(connection.getresponse())
 
 
 @contextmanager
-def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list[Answer]]:
+def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list[HttpResponse]]:
     """Keep a request in flight during the block. The list holds its response afterwards."""
-    answers: list[Answer] = []
+    answers: list[HttpResponse] = []
     backend.holding.clear()
     with kept(daemon.port) as connection:
         client = threading.Thread(target=lambda: answers.append(get(connection, path)))
@@ -114,8 +114,10 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
         lambda: one.log().count("reload failed, config unchanged") == 3,
         "the failed reload is logged",
     )
-    said_so = [line for line in one.log().splitlines() if "reload failed, config unchanged" in line]
-    assert all('unknown key "backend" in an upstream' in line for line in said_so)
+    failure_lines = [
+        line for line in one.log().splitlines() if "reload failed, config unchanged" in line
+    ]
+    assert all('unknown key "backend" in an upstream' in line for line in failure_lines)
     config = one.admin("/v1/status").json()["config"]
     assert config["generation"] == 1
     assert 'unknown key "wieght"' in config["error"]
@@ -257,17 +259,17 @@ def test_unchanged_listener_never_refuses_while_others_change(
     (other,) = free_ports(1)
     one.write(upstream(backends) + listener(one.port))
     one.start()
-    with loaded(one.port, 3) as old, loaded(one.port, 3, fresh=True) as new:
+    with under_load(one.port, 3) as old, under_load(one.port, 3, fresh=True) as new:
         for name in ("renamed", "again", "web"):
             one.write(upstream(backends) + listener(one.port, name) + listener(other, "more"))
             assert lb(one, "reload").status == 0
             assert ask(other).status == 200
-            new.more(30)
+            new.wait_for_more(30)
             one.write(upstream(backends) + listener(one.port, name))
             assert lb(one, "reload").status == 0
             until(lambda: refuses(other), "the removed listener is closed")
-            new.more(30)
-            old.more(30)
+            new.wait_for_more(30)
+            old.wait_for_more(30)
     assert old.failures == []
     assert new.failures == []
 
@@ -336,7 +338,7 @@ def test_clients_of_a_closing_listener_are_served_or_refused(
     for _ in range(3):
         one.write(kept_on + listener(other, "leaving"))
         assert lb(one, "reload").status == 0
-        with loaded(other, fresh=True) as load:
+        with under_load(other, fresh=True) as load:
             one.write(kept_on)
             assert lb(one, "reload").status == 0
             until(lambda: load.failures, "new connections are refused")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from e2e.conftest import Make
 from e2e.harness import until
-from lb.config.rollout import KEPT_FILE
+from lb.config.rollout import ROLLOUT_FILE
 
 CONFIG = '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "app"\n[upstream.app]\n'
 
@@ -20,7 +20,7 @@ def test_old_keys_in_a_stored_rollout_stop_the_start_and_change_nothing(daemon: 
     one = daemon(CONFIG, workers=1).start()
     shared = CONFIG.replace("{port}", str(one.port)) + 'panic_threshold = "10%"\n'
     assert one.admin("/v1/rollouts", "POST", body={"config": shared}).status == 201
-    stored = one.data_dir / KEPT_FILE
+    stored = one.data_dir / ROLLOUT_FILE
     until(stored.exists, "the rollout is stored")
     one.send(signal.SIGTERM)
     assert one.wait() == 0

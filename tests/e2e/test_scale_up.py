@@ -28,7 +28,7 @@ def test_starting_backends_cause_no_panic(daemon: Make, backends: list[Backend])
             found = (each for path in paths for each in one.admin(path).json()["endpoints"])
             return sum(each["health"] == "unhealthy" for each in found)
 
-        def serves_beside(count: int) -> None:
+        def serves_with_others(count: int) -> None:
             until(lambda: unhealthy() == count, f"{count} endpoints fail their check")
             one.tick()
             assert {one.ask().text for _ in range(12)} == {old.name}
@@ -38,13 +38,13 @@ def test_starting_backends_cause_no_panic(daemon: Make, backends: list[Backend])
             assert "starting" not in metrics
 
         dns.records = {("app.test.", "A"): [f"127.0.0.{n}" for n in (1, 2, 3, 4)]}
-        serves_beside(3)
+        serves_with_others(3)
         one.write(config + first.replace("]", ', { address = "127.0.0.1:1", weight = 50 }]'))
         one.send(signal.SIGHUP)
-        serves_beside(4)
+        serves_with_others(4)
         os.kill(one.controller(), signal.SIGKILL)
         one.ready()
-        serves_beside(4)
+        serves_with_others(4)
         one.send(signal.SIGUSR2)
-        one.upgraded()
-        serves_beside(4)
+        one.wait_upgraded()
+        serves_with_others(4)

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 import pytest
 from click.testing import CliRunner
 
-from e2e.harness import Daemon, command_line, free_ports, offspring, until
-from lb.admin.server import operations
+from e2e.harness import Daemon, child_pids, command_line, free_ports, until
+from lb.admin.server import all_operations
 from lb.cli.root import lb
 
 MARK = "DoNotShow"
@@ -96,7 +96,7 @@ def commands(daemon: Daemon) -> Iterator[tuple[str, str]]:
 
 def answers(daemon: Daemon) -> Iterator[tuple[str, str]]:
     """Query all readable endpoints. Backups must contain rollout texts to restore them."""
-    for row in operations():
+    for row in all_operations():
         if row.method == "GET" and row.path not in ("/v1/events", "/v1/cluster/backup"):
             target = row.path.replace("{upstream}", "app").replace("{backend}", "127.0.0.1:9")
             yield f"GET {row.path}", daemon.admin(target, fields=bearer()).text
@@ -113,7 +113,7 @@ def shown(found: Iterable[tuple[str, str]]) -> list[str]:
 
 def test_a_good_config_shows_no_secret(daemon: Daemon) -> None:
     wrong = shown(itertools.chain(answers(daemon), commands(daemon)))
-    for pid in (daemon.supervisor, *offspring(daemon.supervisor)):
+    for pid in (daemon.supervisor, *child_pids(daemon.supervisor)):
         wrong += shown([("a process list", command_line(pid))])
 
     assert wrong == []
@@ -141,7 +141,7 @@ def test_a_broken_config_shows_no_secret(daemon: Daemon, how: str) -> None:
 def test_a_rollout_shows_no_secret(daemon: Daemon) -> None:
     """Covers rejected and active rollouts. Runs last, since a rollout overrides the files."""
     daemon.write(config(LINES))
-    offered = daemon.folder / "new.toml"
+    offered = daemon.directory / "new.toml"
     (number,) = (at for at, line in enumerate(LINES) if "jwt" in line)
     mistakes: list[Callable[[str], str]] = [*WRONG.values(), str]
     for mistake in mistakes:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Answer, Backend, Daemon, ask, free_ports, until
+from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, ask, free_ports, until
 from e2e.programs import lb, refuses
 
 NAMES = ("app", "api", "canary", "blog")
@@ -86,13 +86,13 @@ class Shop:
         config += "".join(upstream(name, each.address) for name, each in backends.items())
         self.daemon = Daemon(folder / "daemon", config)
 
-    def get(self, path: str, method: str = "GET", **fields: str) -> Answer:
+    def get(self, path: str, method: str = "GET", **fields: str) -> HttpResponse:
         """Send a GET with these headers, writing `_` for `-`."""
         connection = http.client.HTTPConnection("127.0.0.1", self.daemon.port, timeout=PATIENCE)
         with contextlib.closing(connection):
             named = {name.replace("_", "-"): value for name, value in fields.items()}
             connection.request(method, path, headers={"Connection": "close", **named})
-            return Answer(connection.getresponse())
+            return HttpResponse(connection.getresponse())
 
 
 @pytest.fixture(scope="module")
@@ -231,7 +231,7 @@ def test_counters_match_the_requests_sent(shop: Shop) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=PATIENCE)
     with contextlib.closing(connection):
         connection.request("POST", "/api/write", body, {"X-Canary": "1", "Connection": "close"})
-        assert Answer(connection.getresponse()).text == "canary"
+        assert HttpResponse(connection.getresponse()).text == "canary"
     sent_out = {"get": 17, "418": 5, "410": 3, "in": 1000, "2xx": 18, "4xx": 5, "seen": 18}
     expected = {**sent_out, "connections": 27}
 
@@ -336,7 +336,7 @@ def shares(daemon: Daemon, count: int, path: str = "/", **fields: str) -> Counte
     with contextlib.closing(connection):
         for number in range(count):
             connection.request("GET", path.format(number), headers=fields)
-            answers[Answer(connection.getresponse()).text] += 1
+            answers[HttpResponse(connection.getresponse()).text] += 1
     return answers
 
 
@@ -407,7 +407,7 @@ def test_combined_lines_on_stdout(daemon: Make, backends: list[Backend]) -> None
     with contextlib.closing(connection):
         fields = {"User-Agent": 'a "b"', "Referer": "http://r.example/"}
         connection.request("GET", "/x?y=1", headers=fields)
-        assert Answer(connection.getresponse()).status == 200
+        assert HttpResponse(connection.getresponse()).status == 200
     line = until(one.out.read_text, "its line is written").rstrip("\n")
     assert re.fullmatch(
         r'127\.0\.0\.1 - - \[\d\d/\w{3}/\d{4}:\d\d:\d\d:\d\d \+0000\] "GET /x\?y=1 HTTP/1\.1"'

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, ask, free_ports, loaded, started, until
+from e2e.harness import PATIENCE, ROOT, Backend, Daemon, ask, free_ports, started, under_load, until
 from e2e.programs import lb, refuses
 from lb.telemetry.line_writer import FILE_MODE
 
@@ -121,7 +121,7 @@ def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager
     one.start()
     manager.wait_for("WATCHDOG")
     assert lb(one, "upgrade").status == 0
-    now = one.upgraded()
+    now = one.wait_upgraded()
     said = manager.hear()
     [moved] = [number for number, each in enumerate(said) if "MAINPID" in each]
     assert said[moved]["MAINPID"] == str(now)
@@ -160,7 +160,7 @@ def activate(one: Daemon, socks: list[socket.socket], **environ: str) -> None:
     fds = [sock.fileno() for sock in socks]
     with open(one.out, "ab") as out, open(one.err, "ab") as err:
         words = (sys.executable, "-c", STARTER, ",".join(map(str, fds)), "run", "-c", str(one.path))
-        one.process = started(words, one.folder, environ, out.fileno(), err.fileno(), fds)
+        one.process = started(words, one.directory, environ, out.fileno(), err.fileno(), fds)
     one.supervisor = one.process.pid
 
 
@@ -190,10 +190,10 @@ def test_inherited_sockets_are_used_and_refuse_no_connection(
         until(
             lambda: f"{other}) from the service manager matches no address" in one.log(), "so it is"
         )
-        with loaded(one.port, fresh=True) as load:
+        with under_load(one.port, fresh=True) as load:
             assert lb(one, "upgrade").status == 0  # The new process inherits the sockets.
-            one.upgraded()
-            load.more(50)
+            one.wait_upgraded()
+            load.wait_for_more(50)
             one.write(config_of([*backends], listener='upstream = "app"'))
             assert lb(one, "reload").status == 0  # Without the unix socket.
             one.write(config_of(backends, listener='upstream = "app"') + more)

@@ -20,16 +20,16 @@ from websockets.sync.server import ServerConnection, serve
 from e2e.conftest import Make, MakeGroup, config_of
 from e2e.harness import (
     PATIENCE,
-    Answer,
     Backend,
     Daemon,
-    alive,
+    HttpResponse,
     ask,
+    child_pids,
     command_line,
     copy_of_package,
     free_ports,
-    loaded,
-    offspring,
+    is_alive,
+    under_load,
     until,
 )
 from e2e.programs import Command, lb, pressed
@@ -67,9 +67,9 @@ def counted(daemon: Daemon) -> int:
 
 
 @contextmanager
-def under_way(daemon: Daemon, backends: list[Backend]) -> Iterator[list[Answer]]:
+def requests_in_flight(daemon: Daemon, backends: list[Backend]) -> Iterator[list[HttpResponse]]:
     """Keep a request in flight for the duration of the block."""
-    got: list[Answer] = []
+    got: list[HttpResponse] = []
     client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * PATIENCE)))
     client.start()
     try:
@@ -88,33 +88,33 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
     one = daemon(config_of(backends, HOLD), node='drain_timeout = "5m"').start()
     before = [one.controller(), *one.workers()]
     with (
-        loaded(one.port) as kept,
-        loaded(one.port, fresh=True) as fresh,
-        under_way(one, backends) as held,
+        under_load(one.port) as kept,
+        under_load(one.port, fresh=True) as fresh,
+        requests_in_flight(one, backends) as held,
     ):
         said = lb(one, "upgrade", "-o", "json")
         assert said.status == 0, said.err
-        now = one.upgraded()
+        now = one.wait_upgraded()
         assert said.json()["pid"] == now
         assert not set(before) & {one.controller(), *one.workers()}
-        kept.more(100)
-        fresh.more(100)
+        kept.wait_for_more(100)
+        fresh.wait_for_more(100)
         again = lb(one, "upgrade")
         assert again.status != 0
         assert re.search(r"still draining its clients for up to [23]\d\d s", again.err)
         for each in backends:
             each.hold.set()
         assert one.wait() == 0  # The old supervisor.
-        kept.more(100)
-        fresh.more(100)
+        kept.wait_for_more(100)
+        fresh.wait_for_more(100)
     assert (kept.failures, fresh.failures) == ([], [])
     assert [answer.status for answer in held] == [200]
-    assert not any(map(alive, before))
+    assert not any(map(is_alive, before))
     until(lambda: counted(one) >= kept.done + fresh.done + 1, "all are counted")
     assert counted(one) == kept.done + fresh.done + 1  # No request is counted twice.
     assert "Traceback" not in one.log()
     one.send(signal.SIGTERM)
-    until(lambda: not alive(now), "the new one stops")
+    until(lambda: not is_alive(now), "the new one stops")
 
 
 def test_old_workers_serve_no_cached_responses_after_an_upgrade(
@@ -143,7 +143,7 @@ def test_wrk_notices_nothing_of_upgrades(daemon: Make, backends: list[Backend]) 
     with pressed(one.port, seconds=30) as wrk:
         for _ in range(2):
             one.send(signal.SIGUSR2)
-            one.upgraded()
+            one.wait_upgraded()
             until(lambda: supervisors(one) == [one.supervisor], "the old one has ended")
         one.ready()
         assert wrk.runs, "it took longer than the load"
@@ -157,7 +157,7 @@ def supervisors(daemon: Daemon) -> list[int]:
     """Return all processes that run this daemon's file."""
     found = []
     for name in os.listdir("/proc"):
-        if name.isdigit() and alive(int(name)):
+        if name.isdigit() and is_alive(int(name)):
             try:
                 words = Path(f"/proc/{name}/cmdline").read_bytes()
             except OSError:
@@ -191,7 +191,7 @@ def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
             with pytest.raises(ConnectionClosed) as closed:
                 client.recv(PATIENCE)
             assert closed.value.rcvd is None
-        one.upgraded()
+        one.wait_upgraded()
         server.shutdown()
         thread.join(PATIENCE)
 
@@ -202,7 +202,7 @@ def test_unix_socket_files_survive_an_upgrade(
     path = tmp_path / "app.sock"
     one = daemon(config_of(backends).replace('"127.0.0.1:{port}"', f'"unix:{path}"')).start()
     one.send(signal.SIGUSR2)
-    one.upgraded()
+    one.wait_upgraded()
     assert one.wait() == 0
     assert path.exists()
     one.send(signal.SIGTERM)
@@ -212,16 +212,16 @@ def test_unix_socket_files_survive_an_upgrade(
 @pytest.mark.long
 def test_workers_change_with_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "1s"').start()
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         for count in (3, 1):
             one.workers_count = count
             one.write(one.config)
             assert lb(one, "reload").out.strip().endswith("(needs a restart)")
             assert lb(one, "upgrade").status == 0
-            one.upgraded()
+            one.wait_upgraded()
             assert len(one.workers()) == count
             until(lambda: supervisors(one) == [one.supervisor], "the old one has ended")
-            load.more(50)
+            load.wait_for_more(50)
     assert load.failures == []
 
 
@@ -243,7 +243,7 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
         [new] = [pid for pid in supervisors(one) if pid != one.supervisor]
         return len(listening_for(new, one.port)) > 0
 
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         until(serving, "new workers accept, and only the old controller works")
         drained = f"/v1/upstreams/app/backends/{backends[1].address}"
         assert one.admin(drained, "PATCH", body={"state": "draining"}).status == 200
@@ -253,10 +253,10 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
         assert lb(one, "reload").status == 0
         assert {ask(port).text for _ in range(20)} == {"a"}
         hold.unlink()
-        one.upgraded()
+        one.wait_upgraded()
         assert one.wait() == 0
         assert {ask(port).text for _ in range(20)} == {"a"}
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
 
 
@@ -266,7 +266,7 @@ def listening_for(supervisor: int, port: int) -> list[int]:
     there = f":{port:04X} 00000000:0000 0A"
     table = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
     inodes = {each[9] for each in table if there in " ".join(each[1:4])}
-    for pid in offspring(supervisor):
+    for pid in child_pids(supervisor):
         if "lb.proxy.worker" in command_line(pid):
             links = [os.readlink(each) for each in Path(f"/proc/{pid}/fd").iterdir()]
             if any(f"socket:[{inode}]" in links for inode in inodes):
@@ -278,15 +278,15 @@ def listening_for(supervisor: int, port: int) -> list[int]:
 def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     leader = three.leader()
-    with loaded(leader.port, fresh=True) as load:
+    with under_load(leader.port, fresh=True) as load:
         said = lb(leader, "upgrade")
         assert said.status == 0, said.err
-        leader.upgraded()
+        leader.wait_upgraded()
         assert three.leader() is not leader  # It transferred leadership before exiting.
         assert leader.put("127.0.0.1:9", state="disabled").status in (200, 201)
-        load.more(20)
+        load.wait_for_more(20)
     assert load.failures == []
-    three.agree()
+    three.wait_for_agreement()
 
 
 def test_reloads_and_drains_continue_during_an_upgrade(
@@ -297,7 +297,7 @@ def test_reloads_and_drains_continue_during_an_upgrade(
     until(lambda: "taking over" in one.log(), "the request is in flight")
     one.write(config_of(backends))
     one.send(signal.SIGHUP)  # Whichever process owns the config at that moment handles it.
-    one.upgraded()
+    one.wait_upgraded()
     until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the new config is active")
     assert "Traceback" not in one.log()
 
@@ -314,8 +314,8 @@ def untouched(one: Daemon, before: list[int]) -> None:
 @pytest.fixture(scope="module")
 def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Daemon]:
     """A shared instance, which stays unchanged because all of its upgrades fail."""
-    folder = tmp_path_factory.mktemp("lasting")
-    one = Daemon(folder / "one", config_of(farm), environ=of(copy_of_package(folder)))
+    directory = tmp_path_factory.mktemp("lasting")
+    one = Daemon(directory / "one", config_of(farm), environ=of(copy_of_package(directory)))
     try:
         yield one.start()
     finally:
@@ -363,12 +363,12 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     served_by, one.workers_count = one.workers_count, 6
     one.write(one.config)
     one.workers_count = served_by
-    with changed(one, module, old=old, new=new) as before, loaded(one.port, fresh=True) as load:
+    with changed(one, module, old=old, new=new) as before, under_load(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
         assert said.status == 5
         assert "exited with status 3" in said.err
         until(lambda: supervisors(one) == [one.supervisor], "nothing is left of it")
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
     assert "upgrade: unexpected message" not in one.log()
     untouched(one, before)
@@ -384,11 +384,11 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
         old='self._post.send("up", in_doubt=in_doubt)',
         new="return",
     )
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
         assert said.status == 1
         assert "the new controller was not ready within 10 s" in said.err
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
     assert one.workers() == workers
     assert "the new controller was not ready" in json.dumps(status(one)["upgrade"])
@@ -413,12 +413,12 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
     os.kill(one.controller(), signal.SIGKILL)
     until(lambda: "the controller is build" in one.log(), "so is the controller")
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         said = lb(one, "upgrade")  # This works even though no controller is running.
         assert said.status == 0, said.err
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
-    one.upgraded()
+    one.wait_upgraded()
     one.ready()
     assert status(one)["build"] != build
     assert len(one.workers()) == 2
@@ -433,7 +433,7 @@ def test_upgrade_is_automatic_when_no_worker_would_be_left(
     for pid in one.workers():
         os.kill(pid, signal.SIGKILL)
     assert one.ask(timeout=2 * PATIENCE).status == 200  # The connection waited in the accept queue.
-    one.upgraded()
+    one.wait_upgraded()
     assert "no worker is serving, and the running build is no longer installed" in one.log()
     assert status(one)["build"] != build
     assert {one.ask().text for _ in range(20)} == {"a", "b"}
@@ -466,13 +466,13 @@ def test_stop_during_an_upgrade(daemon: Make, plain: str, moment: str) -> None:
 def test_signals_in_any_order(daemon: Make, plain: str) -> None:
     one = daemon(plain, node='drain_timeout = "1s"').start()
     many = (signal.SIGUSR2, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
-    with loaded(one.port, fresh=True) as load:
+    with under_load(one.port, fresh=True) as load:
         for number in many:
             one.send_all(number)  # The children and the new process must ignore it.
-        one.upgraded()
+        one.wait_upgraded()
         for number in many[1:3]:
             one.send(number)
-        load.more(50)
+        load.wait_for_more(50)
     assert load.failures == []
     until(lambda: one.log().count("reloaded") >= 1, "a reload came through")
     assert "Traceback" not in one.log()
@@ -484,7 +484,7 @@ def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
     until(lambda: "serving on" in one.log().partition("taking over")[2], "the new one serves")
     one.send(signal.SIGKILL)
     one.wait()
-    one.upgraded()
+    one.wait_upgraded()
     one.ready()
     assert one.ask().status == 200
 
@@ -511,10 +511,12 @@ def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_pat
         until(lambda: not Path(f"/proc/{now}").exists(), "the second one's end")
         assert process.poll() is None
         now = look()["pid"]
-        folder = re.findall(rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes())
-        assert Path(folder[0].decode()).exists()
+        directory = re.findall(
+            rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes()
+        )
+        assert Path(directory[0].decode()).exists()
         process.send_signal(signal.SIGTERM)  # The parent knows only the original PID.
         assert process.wait(2 * PATIENCE) == 0
-        assert not Path(folder[0].decode()).exists()
+        assert not Path(directory[0].decode()).exists()
     finally:
         command.end()

@@ -22,9 +22,9 @@ A, AAAA, SRV = ("app.test.", "A"), ("app.test.", "AAAA"), ("_http._tcp.app.test.
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DnsServer]:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: True)
-    monkeypatch.setattr(naming, "ASK_S", 0.5)
-    monkeypatch.setattr(naming, "ASK_ALL_S", 10 * PATIENCE)  # A test that waits for it fails.
-    monkeypatch.setattr(naming, "LATE_TTL_S", 0.05)
+    monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 10 * PATIENCE)  # A test that waits for it fails.
+    monkeypatch.setattr(naming, "PARTIAL_TTL_S", 0.05)
     monkeypatch.setattr(resolving, "TTL_MIN", 0.05)
     with DnsServer(ttl=0) as made:
         made.records = {A: ["10.0.0.1"], AAAA: ["2001:db8::1"]}
@@ -103,8 +103,8 @@ async def test_a_bad_record_is_skipped(server: DnsServer, bad: str) -> None:
 async def test_name_is_removed_even_if_aaaa_is_unanswered(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(naming, "ASK_S", 2)
-    monkeypatch.setattr(naming, "ASK_ALL_S", 2)
+    monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 2)
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 2)
     server.records, server.silent = {}, {AAAA}
     with pytest.raises(NoSuchNameError):
         await DnsClient([server.address], "/nowhere")("app.test")

@@ -10,8 +10,8 @@ import pytest
 
 from lb.config.schema import Config
 from lb.health import ejections
-from lb.health.ejections import EjectionDecider, pool_of
-from lb.ipc.config_snapshot import Sources
+from lb.health.ejections import OutlierEjector, ejection_pool
+from lb.ipc.config_snapshot import SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry
 
@@ -30,13 +30,13 @@ CONFIG = config_of(ONE, TWO, THREE)
 
 
 class Instance:
-    """The part of the controller that an `EjectionDecider` uses."""
+    """The part of the controller that an `OutlierEjector` uses."""
 
     def __init__(self) -> None:
         self.now = 1000.0
         self.changes = 0
-        self.sources = Sources(CONFIG, Registry(id="0" * 32))
-        self.outliers = EjectionDecider(
+        self.sources = SnapshotInputs(CONFIG, Registry(id="0" * 32))
+        self.outliers = OutlierEjector(
             lambda: self.sources, self.changed, lambda: self.now, random.Random(7)
         )
 
@@ -44,9 +44,9 @@ class Instance:
         self.changes += 1
 
     def check(self, address: str, verdict: Health) -> None:
-        before = self.sources.verdicts.get("app", {})
-        self.sources = replace(self.sources, verdicts={"app": {**before, address: verdict}})
-        self.outliers.verdicts_changed()
+        before = self.sources.health.get("app", {})
+        self.sources = replace(self.sources, health={"app": {**before, address: verdict}})
+        self.outliers.on_health_change()
 
     @property
     def out(self) -> list[str]:
@@ -62,9 +62,9 @@ def test_outlier_is_ejected_up_to_the_cap(
     instance: Instance, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    instance.outliers.found(1, "app", ONE, "connect")
+    instance.outliers.on_outlier(1, "app", ONE, "connect")
     for _ in range(5):
-        instance.outliers.found(0, "app", TWO, "timeout")
+        instance.outliers.on_outlier(0, "app", TWO, "timeout")
     assert instance.out == [ONE]
     assert instance.changes == 1
     first, second = caplog.messages
@@ -77,22 +77,22 @@ def test_outlier_is_ejected_up_to_the_cap(
 
 
 def test_late_report_is_ignored_and_failed_trial_ejects_again(instance: Instance) -> None:
-    instance.outliers.found(1, "app", ONE, "connect")
-    instance.outliers.found(0, "app", ONE, "connect")
+    instance.outliers.on_outlier(1, "app", ONE, "connect")
+    instance.outliers.on_outlier(0, "app", ONE, "connect")
     assert instance.changes == 1
     instance.now = instance.outliers.ejections["app"][ONE].until
-    instance.outliers.found(0, "app", ONE, "status")
+    instance.outliers.on_outlier(0, "app", ONE, "status")
     again = instance.outliers.ejections["app"][ONE]
     assert (again.times, again.cause, again.slot) == (2, "status", 0)
-    instance.outliers.returned("app", ONE)
-    instance.outliers.returned("app", ONE)
+    instance.outliers.on_recovered("app", ONE)
+    instance.outliers.on_recovered("app", ONE)
     assert instance.out == []
     assert instance.changes == 3
 
 
 def test_only_a_transition_to_healthy_ends_an_ejection(instance: Instance) -> None:
     instance.check(ONE, Health.HEALTHY)
-    instance.outliers.found(1, "app", ONE, "status")
+    instance.outliers.on_outlier(1, "app", ONE, "status")
     instance.check(TWO, Health.HEALTHY)
     assert instance.out == [ONE]
     instance.check(ONE, Health.UNHEALTHY)
@@ -104,7 +104,7 @@ def test_only_a_transition_to_healthy_ends_an_ejection(instance: Instance) -> No
 def test_unhealthy_backends_do_not_count_as_replacements(instance: Instance) -> None:
     instance.check(TWO, Health.UNHEALTHY)
     instance.check(THREE, Health.UNHEALTHY)
-    instance.outliers.found(1, "app", ONE, "status")
+    instance.outliers.on_outlier(1, "app", ONE, "status")
     assert instance.out == []
 
 
@@ -114,38 +114,38 @@ def test_all_unhealthy_backends_are_listed_only_once(
     """Regression: each of thousands of reports per second rebuilt a list of thousands."""
     looks = []
 
-    def look(upstream: str, sources: Sources) -> dict[str, bool]:
+    def look(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
         looks.append(upstream)
-        return pool_of(upstream, sources)
+        return ejection_pool(upstream, sources)
 
-    monkeypatch.setattr(ejections, "pool_of", look)
+    monkeypatch.setattr(ejections, "ejection_pool", look)
     for _ in range(9):
         for address in (ONE, TWO, THREE):
-            instance.outliers.found(1, "app", address, "status")
+            instance.outliers.on_outlier(1, "app", address, "status")
     assert instance.out == [ONE]
     assert looks == ["app"]
     instance.check(TWO, Health.UNHEALTHY)
-    instance.outliers.found(1, "app", THREE, "status")
+    instance.outliers.on_outlier(1, "app", THREE, "status")
     assert looks == ["app", "app"]
 
 
 def test_ejections_survive_a_controller_restart(instance: Instance) -> None:
-    instance.outliers.found(1, "app", ONE, "status")
+    instance.outliers.on_outlier(1, "app", ONE, "status")
     after = Instance()
-    after.outliers.restore(json.loads(json.dumps(instance.outliers.to_plain())))
+    after.outliers.restore(json.loads(json.dumps(instance.outliers.to_dict())))
     assert after.outliers.ejections == instance.outliers.ejections
     after.check(ONE, Health.HEALTHY)
     assert after.out == [ONE], "it has not turned, as far as we saw"
-    after.outliers.returned("app", ONE)
+    after.outliers.on_recovered("app", ONE)
     assert after.out == []
 
 
 def test_removed_backends_are_forgotten(instance: Instance) -> None:
-    instance.outliers.found(1, "app", ONE, "status")
+    instance.outliers.on_outlier(1, "app", ONE, "status")
     instance.sources = replace(instance.sources, config=config_of(TWO, THREE))
-    instance.outliers.backends_changed()
+    instance.outliers.on_backends_change()
     assert instance.out == []
-    instance.outliers.found(1, "nobody", ONE, "status")
+    instance.outliers.on_outlier(1, "nobody", ONE, "status")
     assert instance.out == []
 
 
@@ -156,11 +156,11 @@ def test_ejection_survives_a_dns_response_that_omits_the_endpoint(instance: Inst
 
     def answers(*addresses: str) -> None:
         instance.sources = replace(instance.sources, resolved={name: addresses})
-        instance.outliers.backends_changed()
+        instance.outliers.on_backends_change()
 
     instance.sources = replace(instance.sources, config=config_of(name))
     answers(ONE, TWO)
-    instance.outliers.found(1, "app", ill, "status")
+    instance.outliers.on_outlier(1, "app", ill, "status")
     answers(TWO, THREE)
     answers(ONE, TWO)
     assert instance.out == [ill]
@@ -175,9 +175,11 @@ def test_disabling_ejection_restores_all_backends(
     instance: Instance, off: dict[str, int | str]
 ) -> None:
     """Regression: they stayed ejected until a trial succeeded."""
-    instance.outliers.found(1, "app", ONE, "status")
+    instance.outliers.on_outlier(1, "app", ONE, "status")
     instance.sources = replace(instance.sources, config=config_of(ONE, TWO, THREE, **off))
-    instance.outliers.backends_changed()
+    instance.outliers.on_backends_change()
     assert instance.out == []
-    instance.outliers.found(1, "app", ONE, "status")  # The result of a trial that was in progress.
+    instance.outliers.on_outlier(
+        1, "app", ONE, "status"
+    )  # The result of a trial that was in progress.
     assert instance.out == []

@@ -18,7 +18,7 @@ import trustme
 
 from lb.config.schema import Health as Check
 from lb.health import http2_probe
-from lb.health.probe import REASON_MAX, ProbeClient, ProbeResult, Subject
+from lb.health.probe import REASON_MAX, ProbeClient, ProbeResult, ProbeTarget
 from lb.health.prober import Prober
 from lb.model import Health
 
@@ -32,14 +32,14 @@ class Backend:
 
     def __init__(self, answer: bytes) -> None:
         self.answer = answer
-        self.heads: list[bytes] = []
+        self.header_blocks: list[bytes] = []
         self.address = ""
         self._connections: set[asyncio.StreamWriter] = set()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connections.add(writer)
         try:
-            self.heads.append(await reader.readuntil(b"\r\n\r\n"))
+            self.header_blocks.append(await reader.readuntil(b"\r\n\r\n"))
             writer.write(self.answer)
             await writer.drain()
             if self.answer:
@@ -89,11 +89,13 @@ async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
                 f"127.0.0.1:{where[1]}": "no connection",
             }
             client, news = ProbeClient(), asyncio.Event()
-            prober = Prober(client.ask, news.set, lambda: 0.0, random.Random(7))
+            prober = Prober(client.probe, news.set, lambda: 0.0, random.Random(7))
             check = check_of(timeout="200ms", fall=1)
-            prober.update([Subject("app", each, "a", check) for each in addresses])
+            prober.update([ProbeTarget("app", each, "a", check) for each in addresses])
             for address, reason in addresses.items():
-                while (known := prober.check("app", address)) is None or known.last_check is None:
+                while (
+                    known := prober.check_status("app", address)
+                ) is None or known.last_check is None:
                     news.clear()
                     await asyncio.wait_for(news.wait(), 30)
                 assert known.last_check["reason"].startswith(reason)
@@ -112,19 +114,21 @@ async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> No
         os.close(free)
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
         try:
-            lacking = await client.ask(Subject("app", backend.address, "a", check_of(type=kind)))
+            lacking = await client.probe(
+                ProbeTarget("app", backend.address, "a", check_of(type=kind))
+            )
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
             await client.close()
 
-    assert (before.ok, before.lacking) == (True, False)
-    assert lacking == ProbeResult(False, "too many open files", lacking=True)
+    assert (before.ok, before.inconclusive) == (True, False)
+    assert lacking == ProbeResult(False, "too many open files", inconclusive=True)
 
 
 async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> ProbeResult:
     asker = ProbeClient()
     try:
-        return await asker.ask(Subject("app", backend.address, host, check_of(**fields)))
+        return await asker.probe(ProbeTarget("app", backend.address, host, check_of(**fields)))
     finally:
         await asker.close()
 
@@ -193,12 +197,12 @@ async def test_https_redirect_is_retried_with_x_forwarded_proto(
 
     class Framework(Backend):
         async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self.answer = reply(503 if self.heads else 301, b"", b"Location: " + location)
+            self.answer = reply(503 if self.header_blocks else 301, b"", b"Location: " + location)
             await super().serve(reader, writer)
 
     async with Framework(b"").listening() as backend:
         assert (await ask(backend, path="/up?a=1", expect=expect)).ok is ok
-        assert [b"\r\nX-Forwarded-Proto: https\r\n" in each for each in backend.heads] == [
+        assert [b"\r\nX-Forwarded-Proto: https\r\n" in each for each in backend.header_blocks] == [
             False,
             True,
         ][:asked]
@@ -207,7 +211,7 @@ async def test_https_redirect_is_retried_with_x_forwarded_proto(
 async def test_probe_sends_the_expected_request() -> None:
     async with Backend(reply(200)).listening() as backend:
         await ask(backend, path="/up?a=%2F&b")
-        lines = backend.heads[0].split(b"\r\n")
+        lines = backend.header_blocks[0].split(b"\r\n")
         assert lines[0] == b"GET /up?a=%2F&b HTTP/1.1"
         assert b"Connection: close" in lines
         agent = next(line for line in lines if line.startswith(b"User-Agent:"))
@@ -225,9 +229,9 @@ async def test_probe_sends_the_expected_request() -> None:
 async def test_probe_sends_the_expected_host(host: str, check: str | None, sent: bytes) -> None:
     async with Backend(reply(200)).listening() as backend:
         asker = ProbeClient()
-        await asker.ask(Subject("app", backend.address, host, check_of(host=check)))
+        await asker.probe(ProbeTarget("app", backend.address, host, check_of(host=check)))
         await asker.close()
-        assert sent in backend.heads[0].split(b"\r\n")
+        assert sent in backend.header_blocks[0].split(b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -248,12 +252,14 @@ async def test_probe_sends_the_expected_host(host: str, check: str | None, sent:
 async def test_misdirected_request_reports_the_host_used(host: str, name: str, hint: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("a.example", "10.0.0.1").configure_cert(context)
-    anybody = ssl.create_default_context()
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    unverified_context = ssl.create_default_context()
+    unverified_context.check_hostname, unverified_context.verify_mode = False, ssl.CERT_NONE
     async with Backend(reply(421)).listening(tls=context) as backend:
         asker = ProbeClient()
-        found = await asker.ask(
-            Subject("app", f"https://{backend.address}", host, check_of(), anybody, name)
+        found = await asker.probe(
+            ProbeTarget(
+                "app", f"https://{backend.address}", host, check_of(), unverified_context, name
+            )
         )
         await asker.close()
         assert hint in found.reason
@@ -277,7 +283,7 @@ async def test_probe_fails_if_nothing_listens() -> None:
 async def test_tcp_probe_only_connects() -> None:
     async with Backend(reply(500)).listening() as backend:
         assert await ask(backend, type="tcp") == ProbeResult(True, "connected")
-        assert backend.heads == []
+        assert backend.header_blocks == []
 
 
 async def test_unix_sockets_are_probed(tmp_path: Path) -> None:
@@ -294,8 +300,8 @@ async def test_hanging_backend_times_out_and_is_disconnected() -> None:
     async with Backend(b"").listening() as backend:
         asker = ProbeClient()
         told = asyncio.Event()
-        prober = Prober(asker.ask, told.set, lambda: 1_000.0, random.Random(7))
-        prober.update([Subject("app", backend.address, "a", check_of(timeout="50ms"))])
+        prober = Prober(asker.probe, told.set, lambda: 1_000.0, random.Random(7))
+        prober.update([ProbeTarget("app", backend.address, "a", check_of(timeout="50ms"))])
         told.clear()
         await told.wait()
         assert prober.verdicts["app"][backend.address] is Health.STARTING
@@ -309,7 +315,7 @@ async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -
     async def answer(*_: object) -> http2_probe.ProbeResponse:
         return http2_probe.ProbeResponse(said)
 
-    monkeypatch.setattr(http2_probe, "ask", answer)
+    monkeypatch.setattr(http2_probe, "send_request", answer)
     async with Backend(b"").listening() as backend:
         found = await ask(backend, type="grpc", path=None)
         assert found.reason.startswith("grpc-status 14: xxx")
@@ -319,5 +325,5 @@ async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(("size", "length"), [(5, b"\x05"), (200, b"\xc8\x01"), (300, b"\xac\x02")])
 def test_service_name_may_have_any_length(size: int, length: bytes) -> None:
     message = b"\x0a" + length + b"s" * size
-    question = http2_probe.grpc_question("s" * size)
+    question = http2_probe.encode_grpc_check("s" * size)
     assert question == b"\0" + len(message).to_bytes(4, "big") + message

@@ -16,15 +16,15 @@ import pytest
 from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.health import prober as probers
-from lb.health.probe import ProbeResult, Subject
-from lb.health.probe_timeout import Limit
-from lb.health.prober import Check as Known
-from lb.health.prober import Prober, Subjects
-from lb.ipc.config_snapshot import Sources
+from lb.health.probe import ProbeResult, ProbeTarget
+from lb.health.probe_timeout import StallAwareTimeout
+from lb.health.prober import CheckStatus as Known
+from lb.health.prober import Prober, ProbeTargets
+from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.endpoints import Resolved
 from lb.ipc.worker_config import NO_CERTIFICATES, Certificates
 from lb.model import Health
-from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
+from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
 
 GOOD = ProbeResult(True, "status 200")
 BAD = ProbeResult(False, "connection refused")
@@ -35,15 +35,15 @@ def check_of(**fields: Any) -> Check:
     return Check.model_validate(fields)
 
 
-def subject(address: str = "10.0.0.1:80", upstream: str = "app", **fields: Any) -> Subject:
-    return Subject(upstream, address, address, check_of(**fields))
+def subject(address: str = "10.0.0.1:80", upstream: str = "app", **fields: Any) -> ProbeTarget:
+    return ProbeTarget(upstream, address, address, check_of(**fields))
 
 
 def sources(
     config: Config, registry: Registry, resolved: Resolved, *, renewed: bool = False
-) -> Sources:
+) -> SnapshotInputs:
     certificates = Certificates() if renewed else NO_CERTIFICATES
-    return Sources(config, registry, resolved=resolved, certificates=certificates)
+    return SnapshotInputs(config, registry, resolved=resolved, certificates=certificates)
 
 
 class Script:
@@ -58,7 +58,7 @@ class Script:
         self.most_of_all = 0
         self.hold: asyncio.Event | None = None
 
-    async def ask(self, subject: Subject) -> ProbeResult:
+    async def ask(self, subject: ProbeTarget) -> ProbeResult:
         address = subject.address
         self.asked.append(address)
         self.running[address] = self.running.get(address, 0) + 1
@@ -92,7 +92,7 @@ class Scene:
         return self.prober.verdicts.get(upstream, {}).get(address)
 
     def known(self) -> Known:
-        check = self.prober.check("app", "10.0.0.1:80")
+        check = self.prober.check_status("app", "10.0.0.1:80")
         assert check is not None
         return check
 
@@ -119,12 +119,12 @@ async def test_first_probe_is_sent_immediately_and_decides() -> None:
         scene.script.answers["10.0.0.2:80"] = GOOD
         scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
         assert scene.state() is Health.CHECKING
-        assert scene.prober.undecided() == 2
+        assert scene.prober.count_pending() == 2
         await scene.until(lambda: scene.state() is Health.STARTING)
         await scene.until(lambda: scene.state("10.0.0.2:80") is Health.HEALTHY)
-        assert scene.prober.undecided() == 0
+        assert scene.prober.count_pending() == 0
         seen = scene.known()
-        assert seen.verdict is Health.UNHEALTHY
+        assert seen.health is Health.UNHEALTHY
         assert seen.last_check is not None
         assert seen.last_check["reason"] == "connection refused"
         assert (seen.last_check["ok"], seen.last_check["at"]) == (False, 1_000.0)
@@ -143,27 +143,30 @@ async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> Non
                 return False
 
         scene.prober.update([first])
-        [watch] = scene.prober._watches.values()
-        checkup, watch.checkup = watch.checkup, cast(Any, Meanwhile())
-        assert scene.prober.undecided() == 1
-        watch.checkup = checkup
+        [watch] = scene.prober._states.values()
+        checkup, watch.health = watch.health, cast(Any, Meanwhile())
+        assert scene.prober.count_pending() == 1
+        watch.health = checkup
 
 
 async def test_many_healthy_transitions_are_logged_as_a_count(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probers, "TOLD_WITHIN", 3600)
+    monkeypatch.setattr(probers, "LOG_WINDOW_S", 3600)
     caplog.set_level("INFO")
     ill = subject("10.1.0.1:80", interval="1h")
     async with scene_of() as scene:
         scene.script.answers[ill.address] = BAD
         many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
         scene.prober.update([*many, ill])
-        await scene.until(lambda: scene.prober.undecided() == 0)
-        scene.prober._tell_rest()  # The prober calls this itself when the interval ends.
+        await scene.until(lambda: scene.prober.count_pending() == 0)
+        scene.prober._log_suppressed()  # The prober calls this itself when the interval ends.
 
-    assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.TOLD_MAX
-    assert f"{200 - probers.TOLD_MAX} more backends are healthy" in caplog.messages
+    assert (
+        sum("is healthy: status 200" in each for each in caplog.messages)
+        == probers.RECOVERY_LOGS_MAX
+    )
+    assert f"{200 - probers.RECOVERY_LOGS_MAX} more backends are healthy" in caplog.messages
     assert f"app/{ill.address} is unhealthy: connection refused" in caplog.messages
 
 
@@ -185,10 +188,10 @@ async def test_status_changes_after_fall_or_rise_probes() -> None:
 
 
 async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptureFixture) -> None:
-    lacking = ProbeResult(False, "too many open files", lacking=True)
+    lacking = ProbeResult(False, "too many open files", inconclusive=True)
     answers, over = iter([GOOD, *[lacking] * 5]), asyncio.Event()
 
-    async def ask(_: Subject) -> ProbeResult:
+    async def ask(_: ProbeTarget) -> ProbeResult:
         if (answer := next(answers, None)) is None:
             over.set()
             await asyncio.get_running_loop().create_future()
@@ -198,10 +201,10 @@ async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptu
     prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
     prober.update([subject(fall=1)])
     await over.wait()
-    known = prober.check("app", "10.0.0.1:80")
+    known = prober.check_status("app", "10.0.0.1:80")
     await prober.close()
     assert known is not None
-    assert (known.verdict, known.passed, known.failed) == (Health.HEALTHY, 1, 0)
+    assert (known.health, known.passed, known.failed) == (Health.HEALTHY, 1, 0)
     assert (
         sum("cannot run health checks from this instance" in each for each in caplog.messages) == 1
     )
@@ -211,12 +214,12 @@ async def test_unchanged_status_sends_no_notification() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
-        changes, verdicts = scene.changes, scene.prober.verdicts
+        changes, statuses = scene.changes, scene.prober.verdicts
         scene.script.answers["10.0.0.2:80"] = BAD
         scene.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
         await scene.until(lambda: scene.state("10.0.0.2:80", "api") is Health.STARTING)
         assert scene.changes == changes + 2
-        assert scene.prober.verdicts is not verdicts
+        assert scene.prober.verdicts is not statuses
 
 
 # Limits
@@ -239,7 +242,7 @@ async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
     """Regression: twenty upstreams on one dead server queued their checks for minutes."""
     waiting, all_ask = 0, asyncio.Event()
 
-    async def ask(_: Subject) -> ProbeResult:
+    async def ask(_: ProbeTarget) -> ProbeResult:
         nonlocal waiting
         waiting += 1
         if waiting == 20:
@@ -266,7 +269,7 @@ async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPat
 async def test_bug_is_reported_and_probing_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(probers, "AFTER_A_BUG", 0.01)
+    monkeypatch.setattr(probers, "CRASH_RESTART_S", 0.01)
     reported: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: reported.append(context))
@@ -287,7 +290,7 @@ async def test_check_that_starts_redirecting_is_logged_once(
     ways = iter(["status 200", "status 302, to /login", "status 302, to /login/7"])
     over = asyncio.Event()
 
-    async def ask(_: Subject) -> ProbeResult:
+    async def ask(_: ProbeTarget) -> ProbeResult:
         way = next(ways, None)
         if way is None:
             over.set()
@@ -351,7 +354,7 @@ def in_turns(count: int, act: Callable[[], None]) -> None:
 async def test_timeout_pauses_during_a_loop_stall() -> None:
     loop = asyncio.get_running_loop()
     real = loop.time()
-    async with Limit(loop, 0.8) as limit:
+    async with StallAwareTimeout(loop, 0.8) as limit:
         block(1.0)
         await _after(0.25)
     assert loop.time() - real > 1.2
@@ -360,7 +363,7 @@ async def test_timeout_pauses_during_a_loop_stall() -> None:
 
 async def test_timeout_that_expires_during_a_stall_is_briefly_extended() -> None:
     loop = asyncio.get_running_loop()
-    async with Limit(loop, 0.4):
+    async with StallAwareTimeout(loop, 0.4):
         read = asyncio.Event()
         loop.call_later(0.37, be_away, 1.0, read.set)
         await read.wait()
@@ -376,9 +379,9 @@ async def _after(seconds: float) -> None:
 async def test_timeout_is_enforced() -> None:
     loop = asyncio.get_running_loop()
     with pytest.raises(TimeoutError):
-        async with Limit(loop, 0.05):
+        async with StallAwareTimeout(loop, 0.05):
             await loop.create_future()
-    async with Limit(loop, 0.05):
+    async with StallAwareTimeout(loop, 0.05):
         pass
 
 
@@ -391,7 +394,7 @@ async def test_timeout_expires_even_if_the_loop_is_always_late() -> None:
 
     loop.call_soon(be_late)
     with pytest.raises(TimeoutError):
-        async with Limit(loop, 0.05):
+        async with StallAwareTimeout(loop, 0.05):
             await loop.create_future()
 
 
@@ -402,10 +405,10 @@ async def test_status_survives_a_reload_that_keeps_its_check() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject(fall=3)])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
-        verdicts = scene.prober.verdicts
+        statuses = scene.prober.verdicts
         scene.script.hold = asyncio.Event()
         scene.prober.update([subject(fall=5, interval="1h", timeout="1h")])
-        assert scene.prober.verdicts is verdicts
+        assert scene.prober.verdicts is statuses
         assert scene.known().last_check is not None
 
 
@@ -428,8 +431,8 @@ async def test_removed_endpoints_are_forgotten() -> None:
         await scene.until(lambda: scene.state() is Health.HEALTHY)
         scene.prober.update([subject("10.0.0.2:80")])
         assert scene.state() is None
-        assert scene.prober.check("app", "10.0.0.1:80") is None
-        assert scene.prober.check("app", "10.0.0.2:80") is not None
+        assert scene.prober.check_status("app", "10.0.0.1:80") is None
+        assert scene.prober.check_status("app", "10.0.0.2:80") is not None
         scene.prober.update([])
         assert scene.prober.verdicts == {}
         scene.script.hold = asyncio.Event()
@@ -442,7 +445,7 @@ async def test_status_survives_a_controller_restart() -> None:
         scene.prober.update([subject(), subject("10.0.0.2:80")])
         await scene.until(lambda: scene.state() is Health.STARTING)
         await scene.until(lambda: scene.state("10.0.0.2:80") is Health.STARTING)
-        plain = scene.prober.to_plain()
+        plain = scene.prober.to_dict()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
@@ -458,7 +461,7 @@ async def test_status_is_restored_for_an_endpoint_that_appears_later() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.STARTING)
-        plain = scene.prober.to_plain()
+        plain = scene.prober.to_dict()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
@@ -481,11 +484,11 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
             }
         }
     )
-    changed = Changed(By(), 1, 0.0)
+    changed = ChangeStamp(Actor(), 1, 0.0)
     registry = Registry(
         "r", 1, {"tcp": UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})}
     )
-    found = Subjects().of(
+    found = ProbeTargets().collect(
         sources(config, registry, {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")})
     )
     assert [(each.upstream, each.address, each.host) for each in found] == [
@@ -499,13 +502,13 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
 def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     said = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
     config = Config.model_validate({"upstream": {"one": said, "two": said}})
-    subjects, changed = Subjects(), Changed(By(), 1, 0.0)
+    subjects, changed = ProbeTargets(), ChangeStamp(Actor(), 1, 0.0)
     resolved: dict[str, tuple[str, ...]] = {}
-    before = subjects.of(sources(config, Registry("r", 1, {}), resolved))
+    before = subjects.collect(sources(config, Registry("r", 1, {}), resolved))
     written = UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})
 
-    after = subjects.of(sources(config, Registry("r", 2, {"two": written}), resolved))
-    renewed = subjects.of(
+    after = subjects.collect(sources(config, Registry("r", 2, {"two": written}), resolved))
+    renewed = subjects.collect(
         sources(config, Registry("r", 2, {"two": written}), resolved, renewed=True)
     )
 
@@ -537,7 +540,7 @@ def test_two_names_of_one_address_are_checked_separately() -> None:
         "new.example:80": shared,
         "srv://_web._tcp.b.example": ("10.0.0.1:81",),
     }
-    found = Subjects().of(sources(config, Registry("r", 1, {}), resolved))
+    found = ProbeTargets().collect(sources(config, Registry("r", 1, {}), resolved))
     assert [(each.endpoint, each.host) for each in found] == [
         ("10.0.0.1:80 (old.example)", "old.example"),
         ("10.0.0.1:80 (new.example)", "new.example"),
@@ -558,7 +561,7 @@ def test_check_can_disable_tls_for_an_https_backend() -> None:
     }
     config = Config.model_validate({"upstream": upstreams})
 
-    found = Subjects(lambda *_: context).of(sources(config, Registry("r", 1, {}), {}))
+    found = ProbeTargets(lambda *_: context).collect(sources(config, Registry("r", 1, {}), {}))
 
     assert {each.upstream: each.tls for each in found} == {"https": context, "plain": None}
 
@@ -580,23 +583,23 @@ def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: st
         "tls": {"server_name": "host"},
     }
     config = Config.model_validate({"upstream": {"app": said}})
-    subjects = Subjects(lambda *_: ssl.create_default_context())
-    [found] = subjects.of(sources(config, Registry("r", 1, {}), {}))
-    assert found.name == name
+    subjects = ProbeTargets(lambda *_: ssl.create_default_context())
+    [found] = subjects.collect(sources(config, Registry("r", 1, {}), {}))
+    assert found.server_name == name
 
 
 async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.STARTING)
-        assert scene.known().verdict is Health.UNHEALTHY, "operators see no difference"
+        assert scene.known().health is Health.UNHEALTHY, "operators see no difference"
         scene.script.default = GOOD
         await scene.until(lambda: scene.state() is Health.HEALTHY)
         scene.script.default = BAD
         scene.prober.update([subject(path="/changed")])
         await scene.until(lambda: scene.state() not in (Health.HEALTHY, Health.CHECKING))
         assert scene.state() is Health.UNHEALTHY
-        plain = scene.prober.to_plain()
+        plain = scene.prober.to_dict()
     async with scene_of(Script(BAD)) as after:
         after.prober.restore(plain)
         after.prober.update([subject(path="/changed")])

@@ -12,7 +12,7 @@ import pytest
 
 from lb.errors import BackendError, ClientError
 from lb.http.conditional import Conditions
-from lb.http.header_policy import FAMILIES, NAMES
+from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
 from lb.http.message import (
     REQUEST_FIELDS,
     RESPONSE_FIELDS,
@@ -20,15 +20,15 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    bit_of,
+    name_bit,
 )
-from lb.http1.fast_parser import read_plain, read_plain_response
+from lb.http1.fast_parser import parse_request_fast, parse_response_fast
 from lb.http1.parser import (
-    CONDITIONS,
-    WITH_RULES,
-    WITH_RULES_IN_RESPONSES,
-    read_request_head,
-    read_response_head,
+    CONDITIONAL_HEADERS,
+    SPECIAL_REQUEST_HEADERS,
+    SPECIAL_RESPONSE_HEADERS,
+    parse_request_head,
+    parse_response_head,
 )
 from wire.inputs import INPUTS
 
@@ -67,38 +67,40 @@ def facts(head: RequestHead) -> dict[str, object]:
 
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
     """Return whether every forwarded header has its name bit set, regardless of case."""
-    names = [line.partition(b":")[0] for line in fields.kept.split(b"\r\n")[1:]]
+    names = [line.partition(b":")[0] for line in fields.forwarded.split(b"\r\n")[1:]]
     return all(
-        fields.names & bit_of(name[0], len(name)) for each in names for name in (each, each.lower())
+        fields.names & name_bit(name[0], len(name))
+        for each in names
+        for name in (each, each.lower())
     )
 
 
-def compare(octets: bytes) -> bool:
+def compare(data: bytes) -> bool:
     """Compare both parsers on a request; return whether the fast path accepted it."""
-    plain = read_plain(octets, None, LINE_MAX, FIELDS_MAX)
+    plain = parse_request_fast(data, None, LINE_MAX, FIELDS_MAX)
     if plain is None:
         return False
     try:
-        judged = read_request_head(octets, None, LINE_MAX, FIELDS_MAX)
+        parsed = parse_request_head(data, None, LINE_MAX, FIELDS_MAX)
     except ClientError as error:
-        pytest.fail(f"{octets!r} is no request: {error}")
-    assert facts(plain) == facts(judged), octets
-    assert knows_names(plain.fields), octets
+        pytest.fail(f"{data!r} is no request: {error}")
+    assert facts(plain) == facts(parsed), data
+    assert knows_names(plain.fields), data
     return True
 
 
-def mutated(rng: random.Random, octets: bytes = USUAL, pieces: Sequence[bytes] = PIECES) -> bytes:
+def mutated(rng: random.Random, data: bytes = USUAL, pieces: Sequence[bytes] = PIECES) -> bytes:
     """Return typical headers with random mutations."""
     for _ in range(rng.randrange(1, 4)):
-        start = rng.randrange(len(octets) - 4)
-        end = min(len(octets) - 4, start + rng.choice((0, 0, 1, 1, 2, 9)))
+        start = rng.randrange(len(data) - 4)
+        end = min(len(data) - 4, start + rng.choice((0, 0, 1, 1, 2, 9)))
         piece = rng.choice(pieces) if rng.random() < 0.8 else bytes([rng.randrange(256)])
-        octets = octets[:start] + piece + octets[end:]
+        data = data[:start] + piece + data[end:]
     if rng.random() < 0.5:
         line = b"\r\n" + rng.choice(pieces) + b": " + rng.choice(pieces)
-        at = octets.find(b"\r\n", rng.randrange(len(octets) - 4))
-        octets = octets[:at] + line + octets[at:]
-    return octets[: octets.find(b"\r\n\r\n") + 4]
+        at = data.find(b"\r\n", rng.randrange(len(data) - 4))
+        data = data[:at] + line + data[at:]
+    return data[: data.find(b"\r\n\r\n") + 4]
 
 
 def test_typical_requests_use_the_fast_path() -> None:
@@ -108,8 +110,16 @@ def test_typical_requests_use_the_fast_path() -> None:
 
 
 def test_special_headers_are_recognized_in_any_case() -> None:
-    of_families = [family + b"a" * more for family in FAMILIES for more in (0, 1, 7, 30, 70)]
-    for name in (*WITH_RULES, *WITH_RULES_IN_RESPONSES, *NAMES, *CONDITIONS, *of_families):
+    of_families = [
+        family + b"a" * more for family in IDENTITY_PREFIXES for more in (0, 1, 7, 30, 70)
+    ]
+    for name in (
+        *SPECIAL_REQUEST_HEADERS,
+        *SPECIAL_RESPONSE_HEADERS,
+        *IDENTITY_HEADERS,
+        *CONDITIONAL_HEADERS,
+        *of_families,
+    ):
         for spelt in (name, name.upper(), name.title()):
             line = b"\r\n%b: 5\r\n\r\n" % spelt
             compare(USUAL[:-4] + line)
@@ -118,42 +128,42 @@ def test_special_headers_are_recognized_in_any_case() -> None:
 
 def test_bytes_after_the_headers_are_ignored() -> None:
     for rest in (b"x", b"\r\n", b"GET / HTTP/1.1\r\n\r\n"):
-        request = read_plain(USUAL + rest, None, LINE_MAX, FIELDS_MAX)
-        response = read_plain_response(ANSWER + rest, None)
+        request = parse_request_fast(USUAL + rest, None, LINE_MAX, FIELDS_MAX)
+        response = parse_response_fast(ANSWER + rest, None)
         assert request is not None
         assert response is not None
-        assert (request.octets, response.octets) == (USUAL, ANSWER)
-        again = read_plain(
+        assert (request.raw, response.raw) == (USUAL, ANSWER)
+        again = parse_request_fast(
             USUAL.replace(b"page=7", b"page=8") + rest, request, LINE_MAX, FIELDS_MAX
         )
         assert again is not None
         assert again.fields is request.fields
-        assert again.octets == USUAL.replace(b"page=7", b"page=8")
+        assert again.raw == USUAL.replace(b"page=7", b"page=8")
 
 
 def test_incomplete_headers_are_not_parsed() -> None:
     request, response = (
-        read_plain(USUAL, None, LINE_MAX, FIELDS_MAX),
-        read_plain_response(ANSWER, None),
+        parse_request_fast(USUAL, None, LINE_MAX, FIELDS_MAX),
+        parse_response_fast(ANSWER, None),
     )
     for size in range(len(USUAL)):
-        assert read_plain(USUAL[:size], None, LINE_MAX, FIELDS_MAX) is None
-        assert read_plain(USUAL[:size], request, LINE_MAX, FIELDS_MAX) is None
+        assert parse_request_fast(USUAL[:size], None, LINE_MAX, FIELDS_MAX) is None
+        assert parse_request_fast(USUAL[:size], request, LINE_MAX, FIELDS_MAX) is None
     for size in range(len(ANSWER)):
-        assert read_plain_response(ANSWER[:size], None) is None
-        assert read_plain_response(ANSWER[:size], response) is None
+        assert parse_response_fast(ANSWER[:size], None) is None
+        assert parse_response_fast(ANSWER[:size], response) is None
 
 
 def test_parsers_agree_on_ambiguous_requests() -> None:
-    for octets in INPUTS.values():
-        end = octets.find(b"\r\n\r\n")
+    for data in INPUTS.values():
+        end = data.find(b"\r\n\r\n")
         if end >= 0:
-            compare(octets[: end + 4])
+            compare(data[: end + 4])
 
 
 def test_headers_of_the_previous_request_are_reused() -> None:
-    before = read_plain(USUAL, None, LINE_MAX, FIELDS_MAX)
-    after = read_plain(USUAL.replace(b"chairs", b"tables"), before, LINE_MAX, FIELDS_MAX)
+    before = parse_request_fast(USUAL, None, LINE_MAX, FIELDS_MAX)
+    after = parse_request_fast(USUAL.replace(b"chairs", b"tables"), before, LINE_MAX, FIELDS_MAX)
 
     assert before is not None
     assert after is not None
@@ -188,17 +198,17 @@ ANSWER_WORDS = (
 ANSWER_PIECES = (*ANSWER_WORDS.split(), *ODD)
 
 
-def compare_answers(octets: bytes) -> bool:
+def compare_answers(data: bytes) -> bool:
     """Compare both parsers on a response; return whether the fast path accepted it."""
-    plain = read_plain_response(octets, None)
+    plain = parse_response_fast(data, None)
     if plain is None:
         return False
     try:
-        judged = read_response_head(octets, None)
+        parsed = parse_response_head(data, None)
     except BackendError as error:
-        pytest.fail(f"{octets!r} is no response: {error}")
-    assert facts_of_answer(plain) == facts_of_answer(judged), octets
-    assert knows_names(plain.fields), octets
+        pytest.fail(f"{data!r} is no response: {error}")
+    assert facts_of_answer(plain) == facts_of_answer(parsed), data
+    assert knows_names(plain.fields), data
     return True
 
 

@@ -13,14 +13,14 @@ from lb.http1.framing import (
     TRAILERS_BYTES_MAX,
     BodyReader,
     ChunkedBody,
-    CloseBody,
+    CloseDelimitedBody,
     FramingError,
     LengthBody,
-    chunk,
-    request_body,
-    response_body,
+    encode_chunk,
+    request_body_reader,
+    response_body_reader,
 )
-from lb.http1.parser import read_request_fields, read_response_fields
+from lb.http1.parser import parse_request_fields, parse_response_fields
 
 
 def read(body: BodyReader, octets: bytes, cuts: list[int]) -> tuple[bytes, bytes | None]:
@@ -30,7 +30,7 @@ def read(body: BodyReader, octets: bytes, cuts: list[int]) -> tuple[bytes, bytes
     for start, end in pairwise(edges):
         if start == end:
             continue
-        piece, rest = body.take(octets[start:end])
+        piece, rest = body.feed(octets[start:end])
         payload += piece
         if rest is not None:
             return payload, bytes(rest) + octets[end:]
@@ -46,10 +46,10 @@ cuts = st.lists(st.integers(0, 10_000), max_size=12)
 def test_chunked_body_is_independent_of_splits(
     pieces: list[tuple[bytes, bytes]], trailer: bytes, at: list[int]
 ) -> None:
-    octets = b"".join(b"%x%b\r\n%b\r\n" % (len(piece), ext, piece) for piece, ext in pieces)
-    octets += b"0\r\n" + trailer + b"\r\n"
+    data = b"".join(b"%x%b\r\n%b\r\n" % (len(piece), ext, piece) for piece, ext in pieces)
+    data += b"0\r\n" + trailer + b"\r\n"
 
-    payload, rest = read(ChunkedBody(), octets + b"GET /next", at)
+    payload, rest = read(ChunkedBody(), data + b"GET /next", at)
 
     assert payload == b"".join(piece for piece, _ in pieces)
     assert rest == b"GET /next"
@@ -65,14 +65,14 @@ def test_fixed_length_body_is_independent_of_splits(
 
 @given(st.binary(max_size=300), cuts)
 def test_close_delimited_body_needs_a_close_to_complete(body: bytes, at: list[int]) -> None:
-    assert read(CloseBody(), body, at) == (body, None)
+    assert read(CloseDelimitedBody(), body, at) == (body, None)
 
 
 @given(st.lists(st.binary(min_size=1)))
 def test_chunked_encoding_round_trips(pieces: list[bytes]) -> None:
-    octets = b"".join(map(chunk, pieces)) + b"0\r\n\r\n"
+    data = b"".join(map(encode_chunk, pieces)) + b"0\r\n\r\n"
 
-    assert read(ChunkedBody(), octets, []) == (b"".join(pieces), b"")
+    assert read(ChunkedBody(), data, []) == (b"".join(pieces), b"")
 
 
 @pytest.mark.parametrize(
@@ -112,8 +112,8 @@ def test_malformed_chunks(octets: bytes) -> None:
 def test_trailer_may_be_as_long_as_a_header(size: int) -> None:
     """Browsers read Server-Timing from trailers; a 256-byte limit truncated such responses."""
     line = b"Server-Timing: " + b"db;dur=53, " * 60 + b"\r\n"
-    octets, body = b"2\r\nhi\r\n0\r\n" + line + b"\r\n", ChunkedBody()
-    assert read(body, octets, list(range(0, len(octets), size))) == (b"hi", b"")
+    data, body = b"2\r\nhi\r\n0\r\n" + line + b"\r\n", ChunkedBody()
+    assert read(body, data, list(range(0, len(data), size))) == (b"hi", b"")
     assert body.trailers == line
 
 
@@ -139,13 +139,13 @@ def test_arbitrary_bytes_give_a_body_or_a_framing_error(octets: bytes, at: list[
         (b"GET", 200, b"\r\nContent-Length: 0\r\n", None),
         (b"GET", 200, b"\r\nContent-Length: 5\r\n", LengthBody),
         (b"GET", 200, b"\r\nTransfer-Encoding: Chunked\r\n", ChunkedBody),
-        (b"GET", 200, b"\r\n", CloseBody),
+        (b"GET", 200, b"\r\n", CloseDelimitedBody),
     ],
 )
 def test_response_body_framing_is_selected(
     method: bytes, status: int, block: bytes, kind: type | None
 ) -> None:
-    body = response_body(method, status, read_response_fields(block))
+    body = response_body_reader(method, status, parse_response_fields(block))
 
     assert type(body) is (kind or type(None))
 
@@ -160,4 +160,4 @@ def test_response_body_framing_is_selected(
     ],
 )
 def test_request_body_framing_is_selected(block: bytes, kind: type | None) -> None:
-    assert type(request_body(read_request_fields(block, 100))) is (kind or type(None))
+    assert type(request_body_reader(parse_request_fields(block, 100))) is (kind or type(None))

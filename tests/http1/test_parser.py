@@ -8,27 +8,32 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import BackendError, ClientError
-from lb.http.client_info import direct
+from lb.http.client_info import direct_client
 from lb.http.message import (
     REQUEST_FIELDS,
     RESPONSE_FIELDS,
     RequestFields,
     RequestHead,
     ResponseFields,
+    build_response_head,
     cookie_value,
-    field_values,
-    head_of,
+    header_values,
 )
-from lb.http.target import split_absolute
-from lb.http1.forwarding import ready_head, request_block, response_framing, response_head
+from lb.http.target import split_absolute_target
+from lb.http1.forwarding import (
+    build_request_headers,
+    encode_head_cached,
+    encode_response_head,
+    response_framing,
+)
 from lb.http1.parser import (
-    judge_request,
-    read_request_fields,
-    read_request_head,
-    read_response_fields,
+    parse_request_fields,
+    parse_request_head,
+    parse_response_fields,
+    validate_request,
 )
-from lb.http1.start_lines import judge_request_begun, read_request_line, read_status_line
-from lb.http2 import translate as heads
+from lb.http1.start_lines import parse_request_line, parse_status_line, validate_partial_request
+from lb.http2 import translate
 from lb.net.ip import UNIX
 
 TOKEN = st.text("abcXYZ019-!#$", min_size=1, max_size=12).map(str.encode)
@@ -41,9 +46,9 @@ def test_unknown_headers_are_forwarded_unchanged(fields: list[tuple[bytes, bytes
     fields = [(name, value) for name, value in fields if name.lower() not in known]
     block = b"".join(b"\r\n%b: %b" % field for field in fields) + b"\r\n"
 
-    read = read_request_fields(block, 100)
+    read = parse_request_fields(block, 100)
 
-    assert read.kept == block[:-2]
+    assert read.forwarded == block[:-2]
 
 
 @pytest.mark.parametrize(
@@ -52,18 +57,18 @@ def test_unknown_headers_are_forwarded_unchanged(fields: list[tuple[bytes, bytes
      b"X-Forwarded-Scheme: https", b"Front-End-Https: on"],
 )  # fmt: skip
 def test_headers_that_could_contradict_x_forwarded_proto_are_removed(field: bytes) -> None:
-    assert read_request_fields(b"\r\n" + field + b"\r\nX: y\r\n", 100).kept == b"\r\nX: y"
+    assert parse_request_fields(b"\r\n" + field + b"\r\nX: y\r\n", 100).forwarded == b"\r\nX: y"
 
 
 @pytest.mark.parametrize(
     ("client", "real"), [("192.0.2.1", b"192.0.2.1"), ("2001:db8::1", b"2001:db8::1"), (UNIX, b"")]
 )
 def test_x_real_ip_contains_only_the_address(client: str, real: bytes) -> None:
-    head = RequestHead(b"", b"GET", b"/", 1, read_request_fields(b"\r\nX-Real-IP: a\r\n", 100))
+    head = RequestHead(b"", b"GET", b"/", 1, parse_request_fields(b"\r\nX-Real-IP: a\r\n", 100))
 
-    out = request_block(head, host=b"a.example", client=direct(client), via=b"lb-1")
+    out = build_request_headers(head, host=b"a.example", client=direct_client(client), via=b"lb-1")
 
-    assert field_values(out, b"x-real-ip") == ([real] if real else [])
+    assert header_values(out, b"x-real-ip") == ([real] if real else [])
 
 
 @given(st.lists(st.tuples(TOKEN, VALUE), max_size=10), VALUE)
@@ -73,9 +78,11 @@ def test_forwarded_request_is_parsed_identically_by_h11(
     reserved = {b"via", b"host", b"te"}
     fields = [(name, value) for name, value in fields if name.lower() not in reserved]
     block = b"\r\nHost: a.example" + b"".join(b"\r\n%b: %b" % f for f in fields) + b"\r\n"
-    head = RequestHead(b"", b"GET", b"/", 1, read_request_fields(block, 100))
+    head = RequestHead(b"", b"GET", b"/", 1, parse_request_fields(block, 100))
 
-    out = request_block(head, host=b"a.example", client=direct("192.0.2.1"), via=b"lb-1")
+    out = build_request_headers(
+        head, host=b"a.example", client=direct_client("192.0.2.1"), via=b"lb-1"
+    )
 
     server = h11.Connection(h11.SERVER)
     server.receive_data(b"GET /" + path.replace(b"?", b"") + b" HTTP/1.1" + out)
@@ -104,15 +111,15 @@ def test_forwarded_request_is_parsed_identically_by_h11(
 )
 def test_request_lines_are_parsed_or_rejected(line: bytes, status: int | None) -> None:
     if status is None:
-        assert read_request_line(line) == (b"GET", b"/", 1, len(line) - 2)
+        assert parse_request_line(line) == (b"GET", b"/", 1, len(line) - 2)
     else:
         with pytest.raises(ClientError) as raised:
-            read_request_line(line)
+            parse_request_line(line)
         assert raised.value.status == status
 
 
 def test_newer_minor_versions_are_treated_as_1_1() -> None:
-    assert read_request_line(b"GET / HTTP/1.7\r\n")[2] == 1
+    assert parse_request_line(b"GET / HTTP/1.7\r\n")[2] == 1
 
 
 @pytest.mark.parametrize(
@@ -122,17 +129,17 @@ def test_invalid_content_length_is_rejected(value: bytes) -> None:
     block = b"\r\nContent-Length: " + value + b"\r\n"
 
     with pytest.raises(ClientError):
-        read_request_fields(block, 100)
+        parse_request_fields(block, 100)
     with pytest.raises(BackendError):
-        read_response_fields(block)
+        parse_response_fields(block)
 
 
 def test_equal_response_content_lengths_are_merged() -> None:
-    read = read_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 42\r\n")
+    read = parse_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 42\r\n")
 
-    assert response_framing(200, read, minor=1, open_ended=False) == b"\r\nContent-Length: 42"
+    assert response_framing(200, read, minor=1, until_close=False) == b"\r\nContent-Length: 42"
     with pytest.raises(BackendError):
-        read_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 43\r\n")
+        parse_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 43\r\n")
 
 
 def test_connection_header_cannot_remove_host_or_framing_headers() -> None:
@@ -140,25 +147,25 @@ def test_connection_header_cannot_remove_host_or_framing_headers() -> None:
         b"\r\nHost: a\r\nConnection: host, content-length, X-A\r\nX-A: 1\r\nContent-Length: 3\r\n"
     )
 
-    read = read_request_fields(block, 100)
+    read = parse_request_fields(block, 100)
 
     assert read.host == b"a"
     assert read.length == 3
-    assert read.kept == b""
+    assert read.forwarded == b""
 
 
 @given(st.binary(max_size=120))
 def test_arbitrary_bytes_parse_or_raise_a_client_error(octets: bytes) -> None:
     head = octets + b"\r\n\r\n"
     try:
-        method, _, _, end = read_request_line(head)
-        judge_request(head, method)
-        read_request_fields(head[end:-2], 100)
+        method, _, _, end = parse_request_line(head)
+        validate_request(head, method)
+        parse_request_fields(head[end:-2], 100)
     except ClientError:
         pass
     try:
-        read_status_line(head)
-        read_response_fields(b"\r\n" + octets + b"\r\n")
+        parse_status_line(head)
+        parse_response_fields(b"\r\n" + octets + b"\r\n")
     except BackendError:
         pass
 
@@ -169,7 +176,7 @@ WHOLE = b"GET /x?y HTTP/1.1\r\nHost: a\r\nX: 1\r\n\r\n"
 def test_headers_may_arrive_byte_by_byte() -> None:
     for size in range(1, len(WHOLE)):
         for seen in (0, max(0, size - 4)):
-            judge_request_begun(WHOLE[:size], seen)
+            validate_partial_request(WHOLE[:size], seen)
 
 
 @pytest.mark.parametrize(
@@ -190,23 +197,23 @@ def test_headers_may_arrive_byte_by_byte() -> None:
 )
 def test_invalid_request_prefix_is_rejected_early(octets: bytes, advice: str) -> None:
     with pytest.raises(ClientError, match=advice):
-        judge_request_begun(octets, 0)
+        validate_partial_request(octets, 0)
 
 
 @given(st.binary(max_size=60))
 def test_prefix_rejected_early_is_also_rejected_when_complete(octets: bytes) -> None:
     for head in (octets, WHOLE[:20] + octets):
         try:
-            judge_request_begun(head, 0)
+            validate_partial_request(head, 0)
         except ClientError:
             with pytest.raises(ClientError):
-                read_request_head(head + b"\r\n\r\n", None, 8192, 100)
+                parse_request_head(head + b"\r\n\r\n", None, 8192, 100)
 
 
 def test_header_and_cookie_values_are_extracted() -> None:
     block = b"\r\nCookie: a=1; b=2\r\nX-A:  one \r\nCOOKIE: c=3\r\nx-a: two\r\n"
 
-    assert field_values(block, b"x-a") == [b"one", b"two"]
+    assert header_values(block, b"x-a") == [b"one", b"two"]
     assert [cookie_value(block, name) for name in (b"a", b"b", b"c", b"d")] == [
         b"1",
         b"2",
@@ -216,11 +223,11 @@ def test_header_and_cookie_values_are_extracted() -> None:
 
 
 def test_absolute_targets_are_split() -> None:
-    assert split_absolute(b"http://a:80/p?q") == (b"a:80", b"/p?q")
-    assert split_absolute(b"HTTPS://a?q") == (b"a", b"/?q")
+    assert split_absolute_target(b"http://a:80/p?q") == (b"a:80", b"/p?q")
+    assert split_absolute_target(b"HTTPS://a?q") == (b"a", b"/?q")
     for target in (b"ftp://a/", b"a:80", b"http:///p", b"http://u@a/", b"*"):
         with pytest.raises(ClientError):
-            split_absolute(target)
+            split_absolute_target(target)
 
 
 @pytest.mark.parametrize(
@@ -233,14 +240,14 @@ def test_absolute_targets_are_split() -> None:
     ],
 )
 def test_non_ascii_target_is_percent_encoded(target: str, read: bytes) -> None:
-    octets = f"GET {target} HTTP/1.1\r\nHost: a\r\nX: {target}\r\n\r\n".encode()
+    data = f"GET {target} HTTP/1.1\r\nHost: a\r\nX: {target}\r\n\r\n".encode()
 
-    head = read_request_head(octets, None, 60, 100)
+    head = parse_request_head(data, None, 60, 100)
 
     assert head.target == read
-    assert head.fields.kept == b"\r\nX: " + target.encode()
-    judge_request_begun(octets[: octets.index(b"HTTP")], 0)
-    judge_request_begun(octets[:-2], 0)
+    assert head.fields.forwarded == b"\r\nX: " + target.encode()
+    validate_partial_request(data[: data.index(b"HTTP")], 0)
+    validate_partial_request(data[:-2], 0)
 
 
 @pytest.mark.parametrize(
@@ -248,35 +255,35 @@ def test_non_ascii_target_is_percent_encoded(target: str, read: bytes) -> None:
 )
 def test_non_ascii_cannot_form_a_host_or_hide_invalid_input(target: str) -> None:
     with pytest.raises(ClientError) as raised:
-        read_request_head(f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), None, 60, 100)
+        parse_request_head(f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), None, 60, 100)
     assert raised.value.status == 400
 
 
 def test_request_line_limit_applies_after_encoding() -> None:
-    octets = f"GET /{'ö' * 10} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
+    data = f"GET /{'ö' * 10} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
 
-    assert len(read_request_head(octets, None, 74, 100).target) == 61
+    assert len(parse_request_head(data, None, 74, 100).target) == 61
     with pytest.raises(ClientError, match="too long"):
-        read_request_head(octets, None, 73, 100)
+        parse_request_head(data, None, 73, 100)
 
 
 def test_response_head_gets_a_date_only_where_it_has_none() -> None:
-    dated = read_response_fields(b"\r\nDate: then\r\n")
-    undated = read_response_fields(b"\r\nX: 1\r\n")
+    dated = parse_response_fields(b"\r\nDate: then\r\n")
+    undated = parse_response_fields(b"\r\nX: 1\r\n")
 
-    assert response_head(b"200 OK", dated, b"", b"now", close=False).count(b"Date") == 1
-    assert b"Date: now" in response_head(b"200 OK", undated, b"", b"now", close=False)
+    assert encode_response_head(b"200 OK", dated, b"", b"now", close=False).count(b"Date") == 1
+    assert b"Date: now" in encode_response_head(b"200 OK", undated, b"", b"now", close=False)
 
 
 def test_generated_response_headers_are_cached_per_date() -> None:
-    head = head_of(200, b"200 OK", b"\r\nETag: 1", 5, dated=False)
+    head = build_response_head(200, b"200 OK", b"\r\nETag: 1", 5, has_date=False)
     now, later = b"now", b"later"
 
-    once = ready_head(head, now)
+    once = encode_head_cached(head, now)
 
     assert once == b"HTTP/1.1 200 OK\r\nETag: 1\r\nContent-Length: 5\r\nDate: now\r\n\r\n"
-    assert ready_head(head, now) is once
-    assert ready_head(head, later) == once.replace(now, later)
+    assert encode_head_cached(head, now) is once
+    assert encode_head_cached(head, later) == once.replace(now, later)
 
 
 @pytest.mark.parametrize(
@@ -292,15 +299,15 @@ def test_generated_response_headers_are_cached_per_date() -> None:
     ],
 )
 def test_host_header_excludes_the_clients_ipv6_zone(host: str, read: bytes | None) -> None:
-    octets = f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
+    data = f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
     if read is None:
         with pytest.raises(ClientError, match="malformed Host"):
-            read_request_head(octets, None, 99, 9)
+            parse_request_head(data, None, 99, 9)
         return
-    assert read_request_head(octets, None, 99, 9).fields.host == read
-    assert split_absolute(f"http://{host}/x".encode()) == (read, b"/x")
+    assert parse_request_head(data, None, 99, 9).fields.host == read
+    assert split_absolute_target(f"http://{host}/x".encode()) == (read, b"/x")
     fields = [(b":method", b"GET"), (b":path", b"/"), (b":authority", host.encode())]
-    assert heads.read_request(fields, None, 99, 9, whole=True).fields.host == read
+    assert translate.request_from_h2(fields, None, 99, 9, end_stream=True).fields.host == read
 
 
 @pytest.mark.parametrize(

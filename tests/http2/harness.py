@@ -42,7 +42,7 @@ SETTINGS = frame(4, 0, 0)
 
 
 @dataclass
-class Answer:
+class StreamResponse:
     """The response received so far on one stream."""
 
     status: int = 0
@@ -54,7 +54,7 @@ class Answer:
     ended: bool = False
     reset: int | None = None
 
-    def take_head(self, status: int, lines: list[tuple[bytes, bytes]]) -> None:
+    def record_headers(self, status: int, lines: list[tuple[bytes, bytes]]) -> None:
         """Record the status and headers."""
         self.status, self.lines, self.fields = status, lines, dict(lines)
 
@@ -76,7 +76,7 @@ class Client:
         machine = self.h2.state_machine
         stays = {(ConnectionState.CLIENT_OPEN, ConnectionInputs.RECV_GOAWAY): STAYS}
         machine._transitions = {**machine._transitions, **stays}
-        self.answers: dict[int, Answer] = defaultdict(Answer)
+        self.answers: dict[int, StreamResponse] = defaultdict(StreamResponse)
         self.goaways: list[ConnectionTerminated] = []
         self.closed = False
         self.authority = b"a.example"
@@ -146,7 +146,7 @@ class Client:
             self._take(event)
         self.flush()
 
-    def wait(self, stream: int) -> Answer:
+    def wait(self, stream: int) -> StreamResponse:
         """Read until the stream ends or the connection closes."""
         answer = self.answers[stream]
         while not answer.ended and answer.reset is None and not self.closed:
@@ -159,7 +159,7 @@ class Client:
         *more: tuple[bytes, bytes],
         method: bytes = b"GET",
         body: bytes | None = None,
-    ) -> Answer:
+    ) -> StreamResponse:
         """Send a request and return its response."""
         return self.wait(self.send(path, *more, method=method, body=body))
 
@@ -176,7 +176,7 @@ class Client:
         match event:
             case ResponseReceived(headers=fields, stream_id=int(stream)):
                 lines = list(fields or ())
-                self.answers[stream].take_head(int(dict(lines)[b":status"]), lines)
+                self.answers[stream].record_headers(int(dict(lines)[b":status"]), lines)
             case InformationalResponseReceived(headers=fields, stream_id=int(stream)):
                 self.answers[stream].interim.append(int(dict(fields or ())[b":status"]))
             case TrailersReceived(headers=fields, stream_id=int(stream)):
@@ -203,7 +203,7 @@ def connect(proxy: Proxy, **how: bool) -> Client:
 Handler = Callable[[H2Connection, RequestReceived, int], None]
 
 
-def speaking(handle: Handler, settings: dict[SettingCodes, int] | None = None) -> Script:
+def h2_script(handle: Handler, settings: dict[SettingCodes, int] | None = None) -> Script:
     """Make a backend script that calls `handle` with each request and its connection number."""
 
     def script(connection: Connection, number: int) -> None:
@@ -223,7 +223,7 @@ def speaking(handle: Handler, settings: dict[SettingCodes, int] | None = None) -
     return script
 
 
-def say(h2: H2Connection, event: RequestReceived, body: bytes = b"ok") -> None:
+def send_ok(h2: H2Connection, event: RequestReceived, body: bytes = b"ok") -> None:
     """Send a 200 response."""
     length = (b"content-length", b"%d" % len(body))
     h2.send_headers(event.stream_id, [(b":status", b"200"), length, (b"x-y", b"1")])

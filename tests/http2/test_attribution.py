@@ -13,10 +13,10 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
-from http2.harness import connect, say, speaking
+from http2.harness import connect, h2_script, send_ok
 from lb.model import Retries, Route, Upstream, UpstreamTimeouts
 from wire.harness import LISTENER, Connection, Origin, Proxy, read_response, response, until
-from wire.peers import CLIENTS, leave
+from wire.peers import CLIENTS, reset_connection
 
 CALL = ((b"content-type", b"application/grpc"), (b"te", b"trailers"))
 Script = Callable[[Connection, int], None]
@@ -37,7 +37,7 @@ def ask(proxy: Proxy, client: str, *fields: tuple[bytes, bytes], method: bytes =
 def standing(proxy: Proxy) -> tuple[int, int]:
     """Return the failures that count towards ejection, and the consecutive failures."""
     backend = proxy.backends[0]
-    result: tuple[int, int] = proxy.call(lambda: (len(backend.failures), backend.in_a_row))
+    result: tuple[int, int] = proxy.call(lambda: (len(backend.failures), backend.failure_streak))
     return result
 
 
@@ -62,7 +62,7 @@ def calls(status: bytes, how: str) -> Script:
                 b"\r\n\r\n5\r\n\0\0\0\0\0\r\n0\r\nGrpc-Status: %b\r\n\r\n" % status
             )
 
-    return in_chunks if how == "chunks" else speaking(handle)
+    return in_chunks if how == "chunks" else h2_script(handle)
 
 
 @clients
@@ -81,7 +81,7 @@ def test_grpc_status_determines_the_outcome(
         assert standing(proxy) == counts
 
         def codes() -> set[str]:
-            counted = proxy.reading.refresh().by("lb_backend_requests_total", "code")
+            counted = proxy.reading.refresh().sum_by("lb_backend_requests_total", "code")
             return {key for (key,), count in counted.items() if count}
 
         assert until(codes, "its class") == {code}
@@ -99,12 +99,12 @@ def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(
         if method == b"GET":
             h2.reset_stream(stream, ErrorCodes.INTERNAL_ERROR)
         elif serves == "pages":
-            say(h2, event)
+            send_ok(h2, event)
         else:
             fields = [(b":status", b"200"), CALL[0], (b"grpc-status", b"0")]
             h2.send_headers(stream, fields, end_stream=True)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=upstream("h2")) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=upstream("h2")) as proxy:
         assert ask(proxy, client) == 502
         assert standing(proxy) == (0, 0), "nothing is known of it yet"
         assert ask(proxy, client, *(CALL if serves == "calls" else ()), method=b"POST") == 200
@@ -152,9 +152,9 @@ def test_goaway_race_counts_only_if_the_connection_served_nothing(served: bool) 
         if number == 1 and event.stream_id == (3 if served else 1):
             h2.close_connection(last_stream_id=1 if served else 0)
         else:
-            say(h2, event)
+            send_ok(h2, event)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=upstream("h2")) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=upstream("h2")) as proxy:
         assert [ask(proxy, "h1", method=b"POST") for _ in range(2)] == [200, 200]
         assert len(origin.connections) == 2
         errors = proxy.reading.refresh().total("lb_backend_errors_total")
@@ -187,7 +187,7 @@ def silent(protocol: str, asked: threading.Event) -> Script:
         while connection.sock.recv(65536):
             pass
 
-    return speaking(handle) if protocol == "h2" else script
+    return h2_script(handle) if protocol == "h2" else script
 
 
 @clients
@@ -220,13 +220,13 @@ def test_client_disconnect_counts_only_if_the_backend_was_late(
         with CLIENTS[client](proxy.connect()) as one:
             one.send(b"/", length, *fields, method=b"POST", body=body, end=sent == 3)
             assert asked.wait(30)
-            leave(one)
+            reset_connection(one)
         until(lambda: proxy.running == 0, "its end")
-        errors = proxy.reading.refresh().by("lb_backend_errors_total", "kind")
+        errors = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
         assert {kind: count for (kind,), count in errors.items() if count} == (
             {"abandoned": 1} if counted else {}
         )
-        known = proxy.call(lambda: [(one.latency, one.in_a_row) for one in proxy.backends])
+        known = proxy.call(lambda: [(one.latency, one.failure_streak) for one in proxy.backends])
         assert known == [(0, 0), (0, 0)]
 
 
@@ -245,9 +245,9 @@ def test_backend_abort_of_a_stalled_upload_is_not_a_failure(
     def closes(connection: Connection, number: int) -> None:
         connection.sock.recv(65536)
 
-    script = speaking(resets) if protocol else closes
+    script = h2_script(resets) if protocol else closes
     with Origin(script) as origin, Proxy([origin], upstream=upstream(protocol)) as proxy:
-        proxy.server.config.upstreams["app"].has_pages = True
+        proxy.server.config.upstreams["app"].serves_non_grpc = True
         with CLIENTS[client](proxy.connect()) as one:
             length = (b"content-length", b"3")
             assert one.wait(one.send(b"/", length, method=b"POST", end=False)).status == 502
@@ -284,7 +284,7 @@ def test_fast_failing_backend_does_not_attract_most_traffic(protocol: str, polic
 
     def works(h2: H2Connection, event: RequestReceived, number: int) -> None:
         go.wait(0.02)  # Work that the failing backend skips.
-        say(h2, event)
+        send_ok(h2, event)
 
     def fails(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.send_headers(event.stream_id or 0, [(b":status", b"500")], end_stream=True)
@@ -297,8 +297,8 @@ def test_fast_failing_backend_does_not_attract_most_traffic(protocol: str, polic
 
         return script
 
-    good = speaking(works) if protocol else old(response(), 0.02)
-    bad = speaking(fails) if protocol else old(response(status=b"500 Error"), 0.0)
+    good = h2_script(works) if protocol else old(response(), 0.02)
+    bad = h2_script(fails) if protocol else old(response(status=b"500 Error"), 0.0)
     statuses: list[int] = []
     with (
         Origin(bad) as one,

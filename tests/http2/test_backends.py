@@ -13,7 +13,7 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
-from http2.harness import connect, frame, say, speaking
+from http2.harness import connect, frame, h2_script, send_ok
 from lb.model import Endpoint, Keepalive, Upstream, UpstreamTimeouts
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.sockets.deadlines import NEVER
@@ -22,12 +22,12 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.tls_harness import BACKEND, MATERIAL, secure, tls_origin
+from wire.tls_harness import BACKEND, MATERIAL, tls_endpoint, tls_origin
 from wire.tls_harness import upstream as tls_upstream
 
 # Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
@@ -38,13 +38,13 @@ POST = b"POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 3\r\n\r\nabc"
 
 
 def test_clients_of_both_protocols_share_a_connection() -> None:
-    heads = []
+    header_blocks = []
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
-        heads.append(dict(event.headers))
-        say(h2, event, b"%d" % number)
+        header_blocks.append(dict(event.headers))
+        send_ok(h2, event, b"%d" % number)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         with proxy.connect() as old, connect(proxy) as new:
             old.sendall(GET)
             head, body = read_response(old)
@@ -55,7 +55,7 @@ def test_clients_of_both_protocols_share_a_connection() -> None:
             assert read_response(old)[1] == b"1"
         assert len(origin.connections) == 1
 
-    first = heads[0]
+    first = header_blocks[0]
     assert first[b":authority"] == b"a.example"
     assert (first[b"x-a"], first[b"x-forwarded-for"]) == (b"1", b"127.0.0.1")
     assert not {b"host", b"connection", b"transfer-encoding"} & set(first)
@@ -79,7 +79,7 @@ def test_burst_respects_max_concurrent_streams() -> None:
                 h2.send_headers(stream, [(b":status", b"204")], end_stream=True)
 
     with (
-        Origin(speaking(handle, many)) as origin,
+        Origin(h2_script(handle, many)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -100,9 +100,9 @@ def test_unprocessed_request_is_retried(octets: bytes) -> None:
         elif len(seen) == 2:
             h2.close_connection(last_stream_id=0)
         else:
-            say(h2, event)
+            send_ok(h2, event)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         with proxy.connect() as sock:
             sock.sendall(octets)
             assert read_response(sock)[1] == b"ok"
@@ -119,7 +119,7 @@ def test_empty_final_data_frame_is_not_a_body(method: bytes, status: bytes) -> N
         h2.send_headers(event.stream_id, [(b":status", status)])
         h2.send_data(event.stream_id, b"", end_stream=True)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         asked = method + GET[3:]
         answers = proxy.talk(asked + asked.replace(b"X-A: 1", b"Connection: close"))
 
@@ -138,7 +138,7 @@ def test_body_in_a_head_response_fails_no_request() -> None:
         h2.send_headers(event.stream_id, [(b":status", b"200"), (b"content-length", b"2")])
         h2.send_data(event.stream_id, b"ok", end_stream=True)
 
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         answers = proxy.talk(b"HEAD" + GET[3:] + GET.replace(b"X-A: 1", b"Connection: close"))
 
     assert answers.count(b"HTTP/1.1 200 ") == 2
@@ -155,13 +155,13 @@ def test_goaway_lets_active_requests_finish() -> None:
             h2.close_connection(last_stream_id=event.stream_id)
             h2.state_machine.state = type(h2.state_machine.state).SERVER_OPEN
             h2.send_data(1, b"whole", end_stream=True)
-            say(h2, event)
+            send_ok(h2, event)
             left.set()
         else:
-            say(h2, event)
+            send_ok(h2, event)
 
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -182,10 +182,10 @@ def test_idempotent_requests_survive_a_close_right_after_goaway() -> None:
             origin.connections[0].send(h2.data_to_send())
             raise ConnectionError
         if number > 1 or not dict(event.headers)[b":path"].startswith(b"/slow"):
-            say(h2, event)
+            send_ok(h2, event)
 
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -208,10 +208,10 @@ def test_oversized_headers_are_sent_to_a_backend_only_once(ends: str) -> None:
                 raise ConnectionError
             h2.reset_stream(event.stream_id, ErrorCodes.ENHANCE_YOUR_CALM)
         elif number > 1 or fields[b":path"] != b"/slow":
-            say(h2, event)
+            send_ok(h2, event)
 
     with (
-        Origin(speaking(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 100})) as origin,
+        Origin(h2_script(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 100})) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -247,7 +247,7 @@ def test_learned_header_limit_applies_to_all_connections() -> None:
         until(lambda: proxy.idle == 1, "a connection with room")
 
     with (
-        Origin(speaking(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 1})) as origin,
+        Origin(h2_script(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 1})) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -270,10 +270,10 @@ def test_reset_of_another_stream_is_not_blamed_on_large_headers() -> None:
             held.append(event)
         if len(held) == 2:
             for each in held:
-                say(h2, each)
+                send_ok(h2, each)
 
     with (
-        Origin(speaking(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 100})) as origin,
+        Origin(h2_script(handle, {SettingCodes.MAX_CONCURRENT_STREAMS: 100})) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
         proxy.connect() as other,
@@ -288,7 +288,7 @@ def test_reset_of_another_stream_is_not_blamed_on_large_headers() -> None:
 
 def test_connection_is_retired_before_1000_requests() -> None:
     with (
-        Origin(speaking(lambda h2, event, _: say(h2, event))) as origin,
+        Origin(h2_script(lambda h2, event, _: send_ok(h2, event))) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -301,7 +301,7 @@ def test_connection_is_retired_before_1000_requests() -> None:
 def test_idle_connections_close() -> None:
     keepalive = replace(H2, keepalive=Keepalive(idle=0.3))
     with (
-        Origin(speaking(lambda h2, event, _: say(h2, event))) as origin,
+        Origin(h2_script(lambda h2, event, _: send_ok(h2, event))) as origin,
         Proxy([origin], upstream=keepalive) as proxy,
         connect(proxy) as client,
     ):
@@ -316,7 +316,7 @@ def test_idle_timeout_adapts_to_the_backend() -> None:
 
     def script(connection: Connection, number: int) -> None:
         connection.sock.settimeout(0.5)  # The backend's idle timeout.
-        speaking(lambda h2, event, _: say(h2, event))(connection, number)
+        h2_script(lambda h2, event, _: send_ok(h2, event))(connection, number)
 
     with Origin(script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         assert client.ask().body == b"ok"
@@ -327,7 +327,7 @@ def test_idle_timeout_adapts_to_the_backend() -> None:
 
         def allowed() -> float:
             (connection,) = pool._connections
-            return connection.deadline - connection.quiet_since
+            return connection.deadline - connection.idle_since
 
         assert proxy.call(allowed) < 0.6
 
@@ -339,7 +339,7 @@ def test_malformed_response_causes_502() -> None:
         h2.send_headers(event.stream_id, fields)
 
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -353,11 +353,11 @@ def test_event_streams_are_exempt_from_the_stall_timeout() -> None:
             h2.send_data(1, b"data: 1\n\n")
         else:
             h2.send_data(1, b"data: 2\n\n", end_stream=True)
-            say(h2, event)
+            send_ok(h2, event)
 
     patience = replace(H2, timeouts=replace(PATIENT, stall=0.1))
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=patience) as proxy,
         proxy.connect() as sock,
     ):
@@ -376,11 +376,11 @@ def test_long_polls_are_exempt_from_the_response_header_timeout() -> None:
         if event.stream_id > 1:
             h2.send_headers(1, [(b":status", b"200"), (b"content-length", b"4")])
             h2.send_data(1, b"news", end_stream=True)
-            say(h2, event)
+            send_ok(h2, event)
 
     patience = replace(H2, timeouts=replace(PATIENT, response_header=0.1))
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=patience) as proxy,
         proxy.connect() as sock,
     ):
@@ -397,7 +397,7 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
         h2.send_data(1, b"data: 1\n\n")
 
     patience = replace(H2, timeouts=replace(PATIENT, stall=0.1))
-    with Origin(speaking(handle)) as origin, Proxy([origin], upstream=patience) as proxy:
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=patience) as proxy:
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
@@ -406,18 +406,18 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
 
 
 def test_backend_without_http2_causes_502() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], upstream=H2) as proxy:
         answer = proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
         assert answer.startswith(b"HTTP/1.1 502 ")
 
 
 def test_tls_backend_must_negotiate_h2() -> None:
     secured = replace(tls_upstream(), protocol="h2", timeouts=PATIENT)
-    script = speaking(lambda h2, event, _: say(h2, event, dict(event.headers)[b":scheme"]))
+    script = h2_script(lambda h2, event, _: send_ok(h2, event, dict(event.headers)[b":scheme"]))
     for alpn, expected in ((["h2"], (200, b"https")), (["http/1.1"], (502, None))):
         with (
             tls_origin(script, BACKEND, alpn=alpn) as origin,
-            Proxy([secure(origin)], upstream=secured, material=MATERIAL) as proxy,
+            Proxy([tls_endpoint(origin)], upstream=secured, material=MATERIAL) as proxy,
             connect(proxy) as client,
         ):
             answer = client.ask()
@@ -427,7 +427,7 @@ def test_tls_backend_must_negotiate_h2() -> None:
 
 def test_request_awaiting_a_connection_survives_backend_removal() -> None:
     speaks = threading.Event()
-    script = speaking(lambda h2, event, _: say(h2, event))
+    script = h2_script(lambda h2, event, _: send_ok(h2, event))
 
     def late(connection: Connection, number: int) -> None:
         speaks.wait(DEADLINE_S)
@@ -443,7 +443,7 @@ def test_request_awaiting_a_connection_survives_backend_removal() -> None:
 
 
 def test_backend_may_initially_allow_zero_streams() -> None:
-    script = speaking(lambda h2, event, _: say(h2, event))
+    script = h2_script(lambda h2, event, _: send_ok(h2, event))
 
     def late(connection: Connection, number: int) -> None:
         connection.send(frame(4, 0, 0, b"\0\3\0\0\0\0"))  # MAX_CONCURRENT_STREAMS
@@ -467,7 +467,7 @@ def test_unread_upload_is_reset_after_the_response() -> None:
             for event in h2.receive_data(data):
                 if isinstance(event, RequestReceived):
                     answers.wait(DEADLINE_S)
-                    say(h2, event)
+                    send_ok(h2, event)
                 elif isinstance(event, StreamReset):
                     return
             connection.send(h2.data_to_send())
@@ -514,7 +514,7 @@ class Unwanted:
                 elif isinstance(event, RequestReceived):
                     connection.send(self.answer(h2, event))
             if self.asked and h2.outbound_flow_control_window > 0:
-                say(h2, self.asked.pop())
+                send_ok(h2, self.asked.pop())
                 connection.send(h2.data_to_send())
 
     def answer(self, h2: H2Connection, event: RequestReceived) -> bytes:
@@ -525,9 +525,9 @@ class Unwanted:
         h2.send_headers(number, [(b":status", b"200")])
         if self.resets < self.within:
             h2.send_data(number, bytes(16384))
-            octets = h2.data_to_send()
-            self.later = octets[-1:]
-            return octets[:-1]
+            raw = h2.data_to_send()
+            self.later = raw[-1:]
+            return raw[:-1]
         head = h2.data_to_send()
         while room := min(h2.local_flow_control_window(number), 16384):
             h2.send_data(number, bytes(room))
@@ -560,8 +560,8 @@ def test_data_on_reset_streams_does_not_starve_other_streams(
 
 def test_a_reload_changes_the_protocol() -> None:
     with (
-        Origin(speaking(lambda h2, event, _: say(h2, event))) as new,
-        Origin(answering(response())) as old,
+        Origin(h2_script(lambda h2, event, _: send_ok(h2, event))) as new,
+        Origin(response_script(response())) as old,
         Proxy([new], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -583,7 +583,7 @@ def test_unread_upload_does_not_block_other_uploads() -> None:
         while data := connection.sock.recv(65536):
             for event in h2.receive_data(data):
                 if isinstance(event, StreamEnded):
-                    say(h2, RequestReceived(stream_id=event.stream_id, headers=[]))
+                    send_ok(h2, RequestReceived(stream_id=event.stream_id, headers=[]))
             connection.send(h2.data_to_send())
             if number == 1 and h2.inbound_flow_control_window == 0:
                 read.set()

@@ -15,24 +15,24 @@ from lb.http2.budget import (
     READER_BYTES,
     READER_S,
     UNCOUNTED_BYTES_MAX,
-    Account,
-    Budget,
+    MemoryAccount,
+    MemoryBudget,
 )
 from lb.http2.codes import ErrorCode
 from lb.http2.connection import ACKNOWLEDGEMENTS_MAX, UNWRITTEN_MAX, Connection
 from lb.http2.events import ConnectionClosed, RequestReceived
 from lb.http2.sender import (
+    CONTINUATION,
     DATA,
     END_HEADERS,
     END_STREAM,
     HEADERS,
-    MORE,
     PING,
-    RESET,
-    WINDOW,
-    EngineError,
+    RST_STREAM,
+    WINDOW_UPDATE,
+    H2ClosedError,
 )
-from lb.http2.settings import CLIENT_ENTRIES_MAX, with_client
+from lb.http2.settings import CLIENT_ENTRIES_MAX, new_downstream_connection
 
 KIB = 1024
 GET = b"\x82\x86\x84\x01\x01a"
@@ -44,11 +44,11 @@ def initial_window(size: int) -> bytes:
 
 
 def window(stream: int, size: int) -> bytes:
-    return frame(WINDOW, 0, stream, size.to_bytes(4, "big"))
+    return frame(WINDOW_UPDATE, 0, stream, size.to_bytes(4, "big"))
 
 
 def greeted() -> Connection:
-    engine = with_client(8 * KIB)
+    engine = new_downstream_connection(8 * KIB)
     engine.receive_data(PREFACE + SETTINGS)
     engine.data_to_send()
     engine.events()
@@ -73,7 +73,7 @@ class Frames:
         if self.in_block:
             self.in_block = rng.random() < 0.7
             flags = 0 if self.in_block else END_HEADERS
-            return frame(MORE, flags, self.last, padding * rng.randrange(40))
+            return frame(CONTINUATION, flags, self.last, padding * rng.randrange(40))
         if self.last < 0 or rng.random() < 0.4:
             self.last += 2
             self.in_block = rng.random() < 0.15
@@ -84,14 +84,14 @@ class Frames:
             return frame(rng.randrange(12), rng.randrange(256), stream, rng.randbytes(4))
         return rng.choice([
             frame(DATA, rng.choice([0, 0, END_STREAM]), stream, bytes(rng.choice([0, 1, 3000]))),
-            frame(RESET, 0, stream, bytes(4)),
+            frame(RST_STREAM, 0, stream, bytes(4)),
             frame(PING, 0, 0, bytes(8)),
             window(rng.choice([0, stream]), rng.choice([1, 5000, 100_000])),
             initial_window(rng.choice([0, 0, 1, 20_000])),
         ])  # fmt: skip
 
 
-class Peer(Account):
+class Peer(MemoryAccount):
     """A connection that responds immediately, and closes if it has to shed memory."""
 
     def __init__(self, rng: random.Random, now: float) -> None:
@@ -100,15 +100,15 @@ class Peer(Account):
         self.frames = Frames(rng)
         self.closed = False
 
-    def measure(self) -> int:
-        return self.engine.held
+    def measure_memory(self) -> int:
+        return self.engine.buffered_bytes
 
-    def transferred(self) -> int:
-        return self.engine.sent - self.engine.backlog
+    def bytes_transferred(self) -> int:
+        return self.engine.sent - self.engine.backlog_bytes
 
-    def shed(self, size: int) -> None:
+    def shed_memory(self, size: int) -> None:
         self.engine.discard()
-        self.engine.release()
+        self.engine.release_budget()
         self.closed = True
 
     def step(self, rng: random.Random) -> None:
@@ -116,22 +116,22 @@ class Peer(Account):
         engine.receive_data(self.frames.next())
         for event in engine.events():
             if isinstance(event, ConnectionClosed):
-                self.shed(0)
+                self.shed_memory(0)
             elif isinstance(event, RequestReceived):
-                with suppress(EngineError):
+                with suppress(H2ClosedError):
                     engine.send_response(event.stream_id, OK)
                     for size in rng.choice([[10] * 50, [5000], [100_000]]):
                         engine.send_data(event.stream_id, bytes(size))
                     engine.send_trailers(event.stream_id, [(b"x", bytes(rng.choice([1, 3000])))])
         if rng.random() < 0.1:
             engine.data_to_send(rng.choice([1, 50_000]))
-            engine.compact()
+            engine.compact_queues()
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
     """The limit holds for the reported bytes, and for the memory that is really allocated."""
-    rng, budget, now, shed = random.Random(seed), Budget(1024 * KIB, 256 * KIB), 0.0, 0
+    rng, budget, now, shed = random.Random(seed), MemoryBudget(1024 * KIB, 256 * KIB), 0.0, 0
     peers = [Peer(rng, now) for _ in range(4)]
     gc.collect()
     tracemalloc.start()
@@ -140,12 +140,12 @@ def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
             now += rng.choice([0.0, 0.001, 0.1])
             peer = rng.choice(peers)
             peer.step(rng)
-            shed += len(budget.report(peer, peer.measure(), now))
+            shed += len(budget.report_usage(peer, peer.measure_memory(), now))
             peers = [Peer(rng, now) if each.closed else each for each in peers]
 
             assert budget.held <= budget.limit
             uncounted = len(peers) * UNCOUNTED_BYTES_MAX
-            assert sum(each.measure() for each in peers) <= budget.held + uncounted
+            assert sum(each.measure_memory() for each in peers) <= budget.held + uncounted
             # The stream objects and HPACK tables have their own limits and are not counted.
             fixed = sum(16 * KIB + 2 * KIB * len(each.engine.streams) for each in peers)
             assert tracemalloc.get_traced_memory()[0] <= budget.held + uncounted + fixed
@@ -154,7 +154,7 @@ def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
     assert shed, "the sequence never reached the budget"
 
 
-class Holder(Account):
+class Holder(MemoryAccount):
     """An account whose held and transferred bytes are set by the test."""
 
     def __init__(self, size: int, moved: int = 0) -> None:
@@ -162,39 +162,39 @@ class Holder(Account):
         self.size = size
         self.moved = moved
 
-    def measure(self) -> int:
+    def measure_memory(self) -> int:
         return self.size
 
-    def transferred(self) -> int:
+    def bytes_transferred(self) -> int:
         return self.moved
 
-    def shed(self, size: int) -> None:
+    def shed_memory(self, size: int) -> None:
         self.size = 0
 
 
 def test_slow_readers_are_shed_only_once_they_stall() -> None:
-    budget = Budget(100 * READER_BYTES, 4 * READER_BYTES)
+    budget = MemoryBudget(100 * READER_BYTES, 4 * READER_BYTES)
     readers = [Holder(READER_BYTES, PROGRESS_BYTES_MIN) for _ in range(50)]
-    assert not [shed for each in readers for shed in budget.report(each, each.size, 0.0)]
-    assert not budget.review(0.0)
+    assert not [shed for each in readers for shed in budget.report_usage(each, each.size, 0.0)]
+    assert not budget.enforce_limits(0.0)
     reading, trickling = readers[:25], readers[25:]
 
     for each in reading:
         each.moved += PROGRESS_BYTES_MIN
     for each in trickling:
         each.moved += 1
-    assert not budget.review(READER_S - 1)
-    shed = budget.review(READER_S + 1)
+    assert not budget.enforce_limits(READER_S - 1)
+    shed = budget.enforce_limits(READER_S + 1)
 
     assert set(shed) <= set(trickling)
     assert sum(each.size for each in trickling) <= budget.stalled_limit
 
 
 def test_credit_does_not_lift_the_total_limit() -> None:
-    budget = Budget(10 * READER_BYTES, READER_BYTES)
+    budget = MemoryBudget(10 * READER_BYTES, READER_BYTES)
     readers = [Holder(READER_BYTES, 10**9) for _ in range(30)]
     for each in readers:
-        budget.report(each, each.size, 0.0)
+        budget.report_usage(each, each.size, 0.0)
     assert budget.stalled_limit < sum(each.size for each in readers) <= budget.limit
 
 
@@ -215,9 +215,9 @@ def test_unread_frames_of_any_kind_are_counted_and_limited() -> None:
         engine.receive_data(frame(HEADERS, END_HEADERS, number, GET))
         if codes := close_codes(engine):
             break
-        before = engine.held
+        before = engine.buffered_bytes
         engine.reset_stream(number, ErrorCode.CANCEL)
-        assert engine.held > before
+        assert engine.buffered_bytes > before
     assert codes == [ErrorCode.ENHANCE_YOUR_CALM]
 
 
@@ -225,16 +225,16 @@ def test_an_incomplete_header_block_counts_as_decoded_until_it_is_discarded() ->
     engine = greeted()
     tracemalloc.start()
     try:
-        for kind in (HEADERS, MORE, MORE, MORE):
+        for kind in (HEADERS, CONTINUATION, CONTINUATION, CONTINUATION):
             # Huffman coding turns these 5,000 bytes into 8,000.
             engine.receive_data(frame(kind, 0, 1, b"\x00\x01x\xff\x89\x26" + bytes(5000)))
-        assert engine.held >= 32_000
+        assert engine.buffered_bytes >= 32_000
         before = tracemalloc.get_traced_memory()[0]
         engine.discard()
         assert before - tracemalloc.get_traced_memory()[0] >= 32_000
     finally:
         tracemalloc.stop()
-    assert engine.held == 0
+    assert engine.buffered_bytes == 0
 
 
 @pytest.mark.parametrize("split", [False, True])
@@ -243,7 +243,7 @@ def test_the_entries_of_a_clients_header_block_are_limited(excess: int, split: b
     engine, block = greeted(), b"\x90" * (CLIENT_ENTRIES_MAX + excess)
     if split:
         engine.receive_data(
-            frame(HEADERS, 0, 1, block[:9]) + frame(MORE, END_HEADERS, 1, block[9:])
+            frame(HEADERS, 0, 1, block[:9]) + frame(CONTINUATION, END_HEADERS, 1, block[9:])
         )
     else:
         engine.receive_data(frame(HEADERS, END_HEADERS, 1, block))
@@ -258,9 +258,9 @@ def test_compacting_frees_sent_bytes_and_keeps_the_body_intact() -> None:
     engine.send_data(1, body, end_stream=True)
     sent = engine.data_to_send()
 
-    before = engine.held
-    engine.compact()
-    assert engine.held == before - 65535
+    before = engine.buffered_bytes
+    engine.compact_queues()
+    assert engine.buffered_bytes == before - 65535
 
     engine.receive_data(window(0, len(body)) + window(1, len(body)))
     sent += engine.data_to_send()
@@ -268,4 +268,4 @@ def test_compacting_frees_sent_bytes_and_keeps_the_body_intact() -> None:
     while sent:
         end = 9 + int.from_bytes(sent[:3], "big")
         received, sent = received + sent[9:end], sent[end:]
-    assert (received, engine.held) == (body, 0)
+    assert (received, engine.buffered_bytes) == (body, 0)

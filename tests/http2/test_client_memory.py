@@ -15,10 +15,10 @@ from h2.settings import SettingCodes
 
 from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from http2.test_budget import GET, KIB, Frames
-from lb.http2.budget import PROGRESS_BYTES_MIN, UNCOUNTED_BYTES_MAX, Budget
+from lb.http2.budget import PROGRESS_BYTES_MIN, UNCOUNTED_BYTES_MAX, MemoryBudget
 from lb.http2.codes import ErrorCode
-from lb.http2.sender import DATA, END_HEADERS, END_STREAM, HEADERS, PING, RESET
-from lb.http2.settings import RESETS
+from lb.http2.sender import DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM
+from lb.http2.settings import RESET_RATE_LIMIT
 from lb.model import ListenerTimeouts, Respond, Route
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.http2_socket import BACKLOG_MAX
@@ -38,7 +38,7 @@ def backend(connection: Connection, _: int) -> None:
 
 
 @contextmanager
-def serving(budget: Budget | None = None, **timeouts: float) -> Iterator[Proxy]:
+def serving(budget: MemoryBudget | None = None, **timeouts: float) -> Iterator[Proxy]:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(**timeouts))
     with Origin(backend) as origin, Proxy([origin], listener=listener) as proxy:
         if budget is not None:
@@ -81,7 +81,7 @@ def read_for(client: Client, seconds: float) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_random_frames_stay_within_the_budget(seed: int) -> None:
-    rng, budget = random.Random(seed), Budget(1024 * KIB, 256 * KIB)
+    rng, budget = random.Random(seed), MemoryBudget(1024 * KIB, 256 * KIB)
     with serving(budget) as proxy, ExitStack() as stack:
         for _ in range(6):
             sock, frames = stack.enter_context(proxy.connect()), Frames(rng)
@@ -92,13 +92,13 @@ def test_random_frames_stay_within_the_budget(seed: int) -> None:
                 assert proxy.call(lambda: budget.held) <= budget.limit
         proxy.await_ticks(1)
         most = budget.limit + 6 * UNCOUNTED_BYTES_MAX
-        until(lambda: measure(proxy, Http2Connection.recount) <= most, "the limit")
+        until(lambda: measure(proxy, Http2Connection.recount_memory) <= most, "the limit")
         stack.close()
         until(lambda: not proxy.clients and not budget.held, "the release of all memory")
 
 
 def test_responses_without_a_window_are_reset_and_the_connection_stays() -> None:
-    budget = Budget(4096 * KIB, 512 * KIB)
+    budget = MemoryBudget(4096 * KIB, 512 * KIB)
     with serving(budget) as proxy, with_window(proxy, 0) as client, connect(proxy) as other:
         streams = [client.send(b"/30000") for _ in range(100)]
         while not any(client.answers[each].reset for each in streams):
@@ -126,7 +126,7 @@ def test_shedding_all_streams_leaves_the_connection_open() -> None:
         until(lambda: measure(proxy, lambda each: each.engine.queued) == 100_000, "all responses")
 
         def shed(connection: Http2Connection) -> int:
-            connection.shed(2 * connection.recount())
+            connection.shed_memory(2 * connection.recount_memory())
             return 0
 
         measure(proxy, shed)
@@ -135,7 +135,7 @@ def test_shedding_all_streams_leaves_the_connection_open() -> None:
 
 
 def test_slow_downloads_finish_although_they_exceed_the_limit_for_stalled_ones() -> None:
-    budget = Budget(16384 * KIB, 256 * KIB)
+    budget = MemoryBudget(16384 * KIB, 256 * KIB)
     with serving(budget) as proxy, ExitStack() as stack:
         downloads = []
         for _ in range(12):
@@ -152,7 +152,7 @@ def test_slow_downloads_finish_although_they_exceed_the_limit_for_stalled_ones()
 
 def test_unread_responses_do_not_block_the_one_that_is_read() -> None:
     """Together they exceed the connection's share of a tight budget."""
-    budget = Budget(65536 * KIB, 2048 * KIB)
+    budget = MemoryBudget(65536 * KIB, 2048 * KIB)
     with serving(budget, stall=3600.0) as proxy, with_window(proxy, 64 * KIB) as client:
         first = client.send(b"/3000000")
         for _ in range(40):
@@ -165,7 +165,7 @@ def test_unread_responses_do_not_block_the_one_that_is_read() -> None:
 
 
 def test_headers_of_open_streams_are_charged_in_full_and_limited() -> None:
-    budget = Budget(4096 * KIB, 1024 * KIB)
+    budget = MemoryBudget(4096 * KIB, 1024 * KIB)
     with serving(budget) as proxy, connect(proxy) as client:
         tracemalloc.start()
         try:
@@ -181,7 +181,9 @@ def test_headers_of_open_streams_are_charged_in_full_and_limited() -> None:
         streams = [client.send(b"/hang", (b"x", b"0" * 12_000)) for _ in range(30)]
         while not any(each.reset for each in client.answers.values()):
             client.read()
-        until(lambda: measure(proxy, lambda c: c.engine._last) == streams[-1], "all requests")
+        until(
+            lambda: measure(proxy, lambda c: c.engine._last_peer_id) == streams[-1], "all requests"
+        )
         until(lambda: proxy.running * 4 * 11_000 <= budget.stalled_limit, "the excess to end")
 
 
@@ -205,13 +207,13 @@ def test_reading_pauses_while_replies_cannot_be_written() -> None:
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 2**20})
         client.h2.increment_flow_control_window(2**30)
         streams = [client.send() for _ in range(5)]
-        until(lambda: proxy.clogged, "a full socket")
+        until(lambda: proxy.is_write_blocked, "a full socket")
 
         def is_reading(connection: Http2Connection) -> int:
             return connection._transport.is_reading()
 
         def queue_frames(connection: Http2Connection) -> int:
-            while connection.engine.backlog <= BACKLOG_MAX:
+            while connection.engine.backlog_bytes <= BACKLOG_MAX:
                 connection.engine.ping()
             connection.write()
             return 0
@@ -283,7 +285,7 @@ def test_a_response_of_rare_small_messages_does_not_time_out(tight: bool) -> Non
 
     with Origin(events) as origin, Proxy([origin], listener=listener) as proxy:
         if tight:
-            proxy.server.worker.budget = Budget(1024 * KIB, -1)
+            proxy.server.worker.budget = MemoryBudget(1024 * KIB, -1)
         with connect(proxy) as client:
             answer = client.ask()
     assert (answer.body, answer.ended) == (b".....", True)
@@ -308,7 +310,7 @@ def test_short_deadlines_are_not_a_flood() -> None:
     """More calls than the burst allowance are cancelled as soon as they have started."""
     with serving() as proxy, connect(proxy) as client:
         watch = client.send(b"/hang")
-        for _ in range(RESETS[0] // 50 + 2):
+        for _ in range(RESET_RATE_LIMIT[0] // 50 + 2):
             calls = [client.send(b"/hang") for _ in range(50)]
             until(lambda: proxy.running == 51, "all calls")
             for stream in calls:
@@ -332,17 +334,17 @@ def test_rapid_resets_stop_new_streams_but_not_running_ones(completed: int) -> N
             client.read()
 
         def flood(connection: Http2Connection) -> int:
-            for count in range(2 * RESETS[0]):
+            for count in range(2 * RESET_RATE_LIMIT[0]):
                 number = 3 + 4 * count
                 frames = frame(HEADERS, END_HEADERS | END_STREAM, number, GET)
-                frames += frame(RESET, 0, number, bytes(4))
+                frames += frame(RST_STREAM, 0, number, bytes(4))
                 frames += frame(HEADERS, END_HEADERS | END_STREAM, number + 2, head) * completed
-                connection._reset_at = monotonic()  # A slow machine earns no more tokens.
+                connection._reset_refill_at = monotonic()  # A slow machine earns no more tokens.
                 connection.data_received(frames)
-                if connection._calmed:
+                if connection._calm_goaway_sent:
                     return running in connection.streams
             return False
 
         assert measure(proxy, flood)
-        reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
+        reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
         assert reasons == {("enhance_your_calm",): 1.0}

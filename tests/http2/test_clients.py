@@ -14,21 +14,21 @@ from h2.settings import SettingCodes
 
 from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from lb.model import Buffer, ListenerLimits, ListenerTimeouts, Route, Upstream
-from lb.proxy.clients import http2 as client_http2
+from lb.proxy.clients import http2
 from lb.proxy.clients.http2 import Http2Connection
-from lb.proxy.route_context import HELD_BYTES_MAX
+from lb.proxy.route_context import BUFFERED_BYTES_MAX
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     response,
+    response_script,
     until,
 )
-from wire.tls_harness import connected, serving, trusting
+from wire.tls_harness import connected, serving, trusting_context
 
 BIG = b"x" * 300_000
 
@@ -121,17 +121,17 @@ def refuse_within_frames(client: Client, uploads: int) -> None:
         client.corked = True
         stream = client.send(b"/small", LONG, method=b"POST", end=False)
         client.h2.send_data(stream, b"x" * 16384)
-        octets = client.h2.data_to_send()
-        client.sock.sendall(octets[:-1])
+        data = client.h2.data_to_send()
+        client.sock.sendall(data[:-1])
         while client.answers[stream].reset is None:
             client.read()
-        client.sock.sendall(octets[-1:])
+        client.sock.sendall(data[-1:])
         client.corked = False
 
 
 @pytest.fixture
 def parting_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_http2, "PARTING_S", 0.0)
+    monkeypatch.setattr(http2, "RESET_DELAY_S", 0.0)
 
 
 @pytest.mark.usefixtures("parting_at_once")
@@ -164,14 +164,14 @@ def test_rejected_upload_is_not_reset_while_data_arrives(
     client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before Java 21, HttpClient reads the response only after it has finished the upload."""
-    monkeypatch.setattr(client_http2, "PARTING_S", 1e6)
+    monkeypatch.setattr(http2, "RESET_DELAY_S", 1e6)
     number = client.send(b"/small", LONG, method=b"POST", end=False)
     assert client.wait(number).status == 413
     connection = only_connection(proxy)
     stream = connection.streams[number]
     client.send_body(number, b"x", end=False)
-    until(lambda: stream.goes_on, "more of it")
-    part = partial(connection._part_from, stream, monotonic() + 1e6)
+    until(lambda: stream.still_sending, "more of it")
+    part = partial(connection._reset_unfinished_stream, stream, monotonic() + 1e6)
 
     proxy.call(part)
     assert number in connection.streams
@@ -197,10 +197,10 @@ def test_body_of_a_deferred_request_is_retained() -> None:
         Proxy([origin]) as proxy,
         connect(proxy, acknowledges=False) as client,
     ):
-        proxy.server.worker.room = -1
+        proxy.server.worker.buffer_budget = -1
         before = [client.send(b"/big") for _ in range(60)]
         connection = only_connection(proxy)
-        until(lambda: not proxy.call(connection._has_room), "too much unread")
+        until(lambda: not proxy.call(connection._can_start_request), "too much unread")
         stream = client.send(b"/echo", method=b"POST", body=b"a=b")
         until(lambda: connection._waiting, "a request that waits")
         client.h2.increment_flow_control_window(2**30)
@@ -222,14 +222,14 @@ def test_unread_responses_do_not_block_other_streams() -> None:
         unread = [client.send(b"/big") for _ in range(90)]
         connection = only_connection(proxy)
         until(lambda: len(proxy.call(lambda: tuple(connection.lagging))) == 90, "all unread")
-        room = proxy.server.worker.room
+        room = proxy.server.worker.buffer_budget
 
         assert client.ask().body == b"ok"
-        assert room < HELD_BYTES_MAX
+        assert room < BUFFERED_BYTES_MAX
         for each in unread:
             client.h2.reset_stream(each)
         client.flush()
-        until(lambda: proxy.server.worker.room == HELD_BYTES_MAX, "all room back")
+        until(lambda: proxy.server.worker.buffer_budget == BUFFERED_BYTES_MAX, "all room back")
 
 
 def test_end_stream_survives_an_exhausted_window() -> None:
@@ -285,7 +285,7 @@ def test_many_buffered_responses_resume_without_recursion() -> None:
     """Regression: each response resumed the next recursively, causing a RecursionError."""
     held, body = Upstream("app", buffer=Buffer(response=2**20)), bytes(131_000)
     with (
-        Origin(answering(response(body))) as origin,
+        Origin(response_script(response(body))) as origin,
         Proxy([origin], upstream=held) as proxy,
         connect(proxy, acknowledges=False) as client,
     ):
@@ -319,7 +319,7 @@ def test_stream_closed_in_the_engine_first_is_tolerated() -> None:
 
         def close() -> None:
             connection.engine.receive_data(frame(3, 0, number, b"\0\0\0\x08"))
-            connection._written()
+            connection._after_write()
 
         proxy.call(close)
         assert client.ask().status == 200
@@ -401,7 +401,7 @@ def test_listener_with_http2_disabled_returns_505() -> None:
 
 @pytest.mark.parametrize(("http2", "spoken"), [(True, "h2"), (False, "http/1.1")])
 def test_alpn(http2: bool, spoken: str) -> None:
-    context = trusting()
+    context = trusting_context()
     context.set_alpn_protocols(["h2", "http/1.1"])
     with (
         serving(listener=replace(LISTENER, http2=http2)) as (proxy, origin),
@@ -415,12 +415,12 @@ def test_alpn(http2: bool, spoken: str) -> None:
 
 def test_http1_after_negotiating_h2_is_a_protocol_error() -> None:
     """HAProxy's health checks do this."""
-    context = trusting()
+    context = trusting_context()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
         sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         last = read_all(sock)
-        reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
+        reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
 
     assert last.endswith(
         bytes(7) + b"invalid HTTP/2 connection preface"
@@ -430,20 +430,20 @@ def test_http1_after_negotiating_h2_is_a_protocol_error() -> None:
 
 def test_goaway_from_grpc_go_is_not_an_error() -> None:
     """grpc-go sends its own last stream ID instead of the server's (RFC 9113 6.8)."""
-    context = trusting()
+    context = trusting_context()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
         assert Client(sock).ask().body == b"ok"
         sock.sendall(frame(7, 0, 0, b"\0\0\0\1" + bytes(4)))
         read_all(sock)
-        reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
+        reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
 
     assert reasons == {("no_error",): 1.0}
 
 
 def test_host_with_a_different_certificate_gets_421() -> None:
     """Browsers reuse a connection for other sites if its certificate seems to cover them."""
-    context = trusting()
+    context = trusting_context()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
         client = Client(sock)
@@ -509,9 +509,11 @@ def test_slow_reader_gets_complete_responses() -> None:
             client.flush()
             streams = [client.send(b"/big") for _ in range(3)]
             connection = only_connection(proxy)
-            until(lambda: len(origin.requests) == 3 and connection.clogged, "a reader that lags")
+            until(
+                lambda: len(origin.requests) == 3 and connection.write_paused, "a reader that lags"
+            )
             lag = connection.streams.values
-            until(lambda: all(each.clogged for each in tuple(lag())), "answers that wait")
+            until(lambda: all(each.write_paused for each in tuple(lag())), "answers that wait")
             for each in (*lag(), *lag()):
                 proxy.call(partial(each.on_deadline, monotonic()))
             assert [len(client.wait(each).body) for each in streams] == [len(BIG)] * 3
@@ -521,7 +523,7 @@ def test_slow_reader_gets_complete_responses() -> None:
             until(lambda: len(origin.requests) == 4 and not proxy.running, "an answer")
             connection = only_connection(proxy)
             until(lambda: not connection.streams, "its last octet on the socket")
-            proxy.call(lambda: connection.end("drain"))
+            proxy.call(lambda: connection.terminate("drain"))
             proxy.call(lambda: connection.on_deadline(monotonic()))
             assert client.wait(stream).ended
 

@@ -10,13 +10,13 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
-from http2.harness import speaking
+from http2.harness import h2_script
 from http2.test_attribution import ask, standing, upstream
-from lb.balance.missed_deadlines import EVIDENCE_S, MissedDeadlines, is_missed
+from lb.balance.missed_deadlines import EVIDENCE_S, MissedDeadlines, is_deadline_missed
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
-from wire.harness import Connection, Origin, Proxy, answering, response, until
+from wire.harness import Connection, Origin, Proxy, response, response_script, until
 
 SHORT = (b"connect-timeout-ms", b"20")
 LONG = (b"connect-timeout-ms", b"600000")
@@ -46,30 +46,30 @@ def test_client_timeout_headers_are_parsed(line: bytes, seconds: float) -> None:
 
 
 def test_which_failures_are_due_to_a_deadline() -> None:
-    assert is_missed(504, 0.95, 1.0)
-    assert is_missed(Failure.CLOSED, 1.1, 1.0)
-    assert not is_missed(504, 0.5, 1.0)
-    assert not is_missed(504, 100.0, inf)
-    assert not is_missed(Failure.CLOSED, 60.0, 1.0)
-    assert not is_missed(Failure.REFUSED, 1.0, 1.0)
-    assert not is_missed(Failure.TIMEOUT, 1.0, 1.0)
+    assert is_deadline_missed(504, 0.95, 1.0)
+    assert is_deadline_missed(Failure.CLOSED, 1.1, 1.0)
+    assert not is_deadline_missed(504, 0.5, 1.0)
+    assert not is_deadline_missed(504, 100.0, inf)
+    assert not is_deadline_missed(Failure.CLOSED, 60.0, 1.0)
+    assert not is_deadline_missed(Failure.REFUSED, 1.0, 1.0)
+    assert not is_deadline_missed(Failure.TIMEOUT, 1.0, 1.0)
 
 
 def test_a_miss_counts_only_if_another_backend_meets_the_same_deadline() -> None:
     missed = MissedDeadlines()
-    assert missed.excuses("a", b"/x", 2.0, 0.0, end=504)
-    missed.met("b", b"/x", 2.0, 1.0)
+    assert missed.is_miss_excused("a", b"/x", 2.0, 0.0, outcome=504)
+    missed.record_success("b", b"/x", 2.0, 1.0)
 
-    assert not missed.excuses("a", b"/x", 2.0, 2.0, end=504)
-    assert missed.excuses("a", b"/other", 2.0, 2.0, end=504)
-    assert missed.excuses("a", b"/x", 1.0, 2.0, end=504)
-    assert missed.excuses("a", b"/x", 2.0, 2.0 + EVIDENCE_S, end=504)
-    assert missed.excuses("b", b"/x", 2.0, 3.0, end=504)
-    assert missed.excuses("a", b"/x", 2.0, 3.0, end=504), "b has missed it too"
+    assert not missed.is_miss_excused("a", b"/x", 2.0, 2.0, outcome=504)
+    assert missed.is_miss_excused("a", b"/other", 2.0, 2.0, outcome=504)
+    assert missed.is_miss_excused("a", b"/x", 1.0, 2.0, outcome=504)
+    assert missed.is_miss_excused("a", b"/x", 2.0, 2.0 + EVIDENCE_S, outcome=504)
+    assert missed.is_miss_excused("b", b"/x", 2.0, 3.0, outcome=504)
+    assert missed.is_miss_excused("a", b"/x", 2.0, 3.0, outcome=504), "b has missed it too"
 
-    missed.met("b", b"/x", 0.02, 4.0)
-    assert missed.excuses("a", b"/x", 0.02, 4.0, end=504), "it may merely be slower"
-    assert not missed.excuses("a", b"/x", 0.02, 4.0, end=503)
+    missed.record_success("b", b"/x", 0.02, 4.0)
+    assert missed.is_miss_excused("a", b"/x", 0.02, 4.0, outcome=504), "it may merely be slower"
+    assert not missed.is_miss_excused("a", b"/x", 0.02, 4.0, outcome=503)
 
 
 def let_the_deadline_pass() -> None:
@@ -95,7 +95,7 @@ def failing(how: str) -> Origin:
                 return
             connection.send(response(status=how.encode() + b" Failed"))
 
-    return Origin(speaking(handle) if how.startswith("h2") else script)
+    return Origin(h2_script(handle) if how.startswith("h2") else script)
 
 
 @pytest.mark.parametrize("how", ["504", "503", "500", "close", "h2 reset", "h2 trailers"])
@@ -106,7 +106,7 @@ def test_a_failure_at_the_deadline_is_neither_counted_nor_retried(how: str) -> N
             ask(proxy, "h2", SHORT)
 
         assert standing(proxy) == (0, 0)
-        assert proxy.call(lambda: [each.failed_places.count for each in proxy.backends]) == [0, 0]
+        assert proxy.call(lambda: [each.failure_penalty.count for each in proxy.backends]) == [0, 0]
         assert proxy.reading.refresh().total("lb_retries_total") == 0
 
 
@@ -116,7 +116,7 @@ def test_a_broken_backend_is_ejected_when_all_clients_send_deadlines(
 ) -> None:
     with (
         failing(how) as broken,
-        Origin(answering(response())) as healthy,
+        Origin(response_script(response())) as healthy,
         Proxy([broken, healthy], upstream=upstream("")) as proxy,
     ):
         for _ in range(14):

@@ -18,9 +18,9 @@ from e2e.harness import ROOT, Daemon
 from http2.harness import PREFACE, SETTINGS, connect, frame
 from http2.test_clients import answer
 from lb.http2.events import DataReceived, StreamClosed
-from lb.http2.settings import with_backend
+from lb.http2.settings import new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
-from lb.proxy.route_context import HELD_BYTES_MAX
+from lb.proxy.route_context import BUFFERED_BYTES_MAX
 from wire.clients_harness import backend
 from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from wire.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
@@ -75,7 +75,7 @@ def long_settings(n: int) -> bytes:
     return frame(SETTING, 0, 0, b"\0\x04\0\0\xff\xff" * 100)
 
 
-def big_heads(n: int) -> bytes:
+def big_headers(n: int) -> bytes:
     """Repeat a 4,000-byte header by one-byte HPACK references."""
     first = Encoder().encode([(b":method", b"GET"), (b"x", b"x" * 4000)])
     return frame(HEADERS, END_STREAM | END_HEADERS, 2 * n + 1, first + b"\xbe" * 4000)
@@ -89,13 +89,13 @@ def late_resets(n: int) -> bytes:
     return frame(RESET, 0, 1, b"\0\0\0\x08") if n else rapid_reset(0)
 
 
-def late_heads(n: int) -> bytes:
+def late_headers(n: int) -> bytes:
     """Keep sending HEADERS on a stream that was rejected."""
     return frame(HEADERS, END_STREAM | END_HEADERS, 1, Encoder().encode([(b"x", b"1")]))
 
 
 def late_data(n: int) -> bytes:
-    return frame(DATA, 0, 1) if n else late_heads(0)
+    return frame(DATA, 0, 1) if n else late_headers(0)
 
 
 def goodbyes(n: int) -> bytes:
@@ -104,8 +104,8 @@ def goodbyes(n: int) -> bytes:
 
 @pytest.mark.parametrize(
     "attack",
-    [rapid_reset, made_you_reset, continuations, settings, pings, long_settings, big_heads,
-     acknowledgements, late_resets, late_heads, late_data, goodbyes],
+    [rapid_reset, made_you_reset, continuations, settings, pings, long_settings, big_headers,
+     acknowledgements, late_resets, late_headers, late_data, goodbyes],
 )  # fmt: skip
 def test_a_flood_ends_its_connection(
     proxy: Proxy, attack: Callable[[int], bytes], caplog: pytest.LogCaptureFixture
@@ -123,7 +123,7 @@ def test_a_flood_ends_its_connection(
 
     until(lambda: proxy.clients == before, "the end of both")
     until(lambda: not proxy.running, "the end of their requests")
-    reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
+    reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
     assert {reason for (reason,) in reasons} <= {"enhance_your_calm", "protocol_error", "client"}
     assert len(caplog.records) <= 1
 
@@ -132,7 +132,7 @@ def test_flood_sent_with_the_preface_is_counted_as_a_flood() -> None:
     with Proxy([]) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + SETTINGS + b"".join(map(pings, range(500))))
         read_all(sock)
-        reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
+        reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
 
     assert reasons == {("enhance_your_calm",): 1.0}
 
@@ -149,7 +149,7 @@ def test_incomplete_header_block_is_subject_to_the_header_timeout() -> None:
 
 def test_immediately_cancelled_request_reaches_no_backend(proxy: Proxy) -> None:
     def asked() -> float:
-        proxy.call(proxy.server.worker.meters.show)  # Publish now, not at the next tick.
+        proxy.call(proxy.server.worker.meters.flush)  # Publish now, not at the next tick.
         return proxy.reading.refresh().total("lb_requests_total")
 
     with connect(proxy) as client:
@@ -157,7 +157,7 @@ def test_immediately_cancelled_request_reaches_no_backend(proxy: Proxy) -> None:
         client.sock.sendall(rapid_reset(0) + rapid_reset(1) + opened(5))
         client.h2.state_machine.state = type(client.h2.state_machine.state).CLIENT_OPEN
         until(lambda: asked() == before + 1, "the third response")
-    assert proxy.reading.refresh().by("lb_http2_resets_total", "reason")["cancel",] >= 2
+    assert proxy.reading.refresh().sum_by("lb_http2_resets_total", "reason")["cancel",] >= 2
 
 
 def test_calls_cancelled_at_their_deadline_are_not_a_flood() -> None:
@@ -214,8 +214,8 @@ def test_small_unread_responses_count_against_the_memory_limit() -> None:
         with proxy.connect() as sock:
             nothing = frame(SETTING, 0, 0, b"\0\x04\0\0\0\0")
             sock.sendall(PREFACE + nothing + b"".join(opened(2 * n + 1) for n in range(100)))
-            until(lambda: worker.room == HELD_BYTES_MAX - 3_000_000, "all of them")
-        until(lambda: worker.room == HELD_BYTES_MAX, "all room back")
+            until(lambda: worker.buffer_budget == BUFFERED_BYTES_MAX - 3_000_000, "all of them")
+        until(lambda: worker.buffer_budget == BUFFERED_BYTES_MAX, "all room back")
 
 
 def answer_all(connection: Connection, body: bytes) -> None:
@@ -231,7 +231,7 @@ def test_connection_has_no_request_limit() -> None:
     route = Route("all", respond=Respond(200, body="ok"))
     fields = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
     with Proxy([], routes=[route]) as proxy, proxy.connect() as sock:
-        engine = with_backend()
+        engine = new_upstream_connection()
         sent = ended = 0
         while ended < requests:
             while sent < min(requests, ended + at_once):
@@ -281,11 +281,11 @@ def test_flood_barely_affects_the_latency_of_other_clients(
 def main() -> None:
     """Flood a port until killed: `python -m http2.test_floods PORT ATTACK`."""
     port, attack = int(sys.argv[1]), globals()[sys.argv[2]]
-    octets = PREFACE + SETTINGS + b"".join(map(attack, range(20_000)))
+    raw = PREFACE + SETTINGS + b"".join(map(attack, range(20_000)))
     print("ready", flush=True)
     while True:
         with socket.create_connection(("127.0.0.1", port)) as sock, suppress(ConnectionError):
-            sock.sendall(octets)
+            sock.sendall(raw)
             while sock.recv(65536):
                 pass
 

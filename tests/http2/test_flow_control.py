@@ -14,14 +14,14 @@ from lb.http2.events import (
     StreamClosed,
 )
 from lb.http2.flow_control import (
-    FIRST_WINDOW,
+    INITIAL_WINDOW,
     NEAR_WINDOW,
-    OF_THIS_WORKER,
-    PROMISED_BYTES_MAX,
     STREAM_WINDOW_MAX,
-    window_for,
+    WINDOW_BUDGET_BYTES,
+    WORKER_BUDGET,
+    window_for_rtt,
 )
-from lb.http2.settings import with_backend, with_client
+from lb.http2.settings import new_downstream_connection, new_upstream_connection
 
 GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 SIZE = 8_000_001
@@ -37,7 +37,7 @@ def talk(source: Connection, sink: Connection, *, flows: bool = True) -> int:
         for event in sink.events():
             if isinstance(event, DataReceived):
                 came += len(event.data)
-                sink.acknowledge_received_data(len(event.data), event.stream_id, flows=flows)
+                sink.acknowledge_received_data(len(event.data), event.stream_id, may_grow=flows)
         source.receive_data(sink.data_to_send())
         source.events()
     return turns
@@ -46,11 +46,11 @@ def talk(source: Connection, sink: Connection, *, flows: bool = True) -> int:
 @pytest.mark.parametrize("sized", [True, False])
 @pytest.mark.parametrize("up", [True, False])
 def test_large_body_at_high_latency_takes_few_round_trips(up: bool, sized: bool) -> None:
-    before = OF_THIS_WORKER.left
+    before = WORKER_BUDGET.remaining
     length = [(b"content-length", b"%d" % SIZE)] if sized else []
-    client, server = with_backend(), with_client(1000)
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
     sink = server if up else client
-    sink.reach = window_for(0.1)
+    sink.bdp = window_for_rtt(0.1)
     stream = client.send_request([*GET, *(length if up else [])], end_stream=not up)
     server.receive_data(client.data_to_send())
     assert any(isinstance(event, RequestReceived) for event in server.events())
@@ -64,41 +64,41 @@ def test_large_body_at_high_latency_takes_few_round_trips(up: bool, sized: bool)
     turns = talk(*((client, server) if up else (server, client)))
 
     assert turns <= 4
-    assert PROMISED_BYTES_MAX >= OF_THIS_WORKER.left > before - 2 * STREAM_WINDOW_MAX
+    assert WINDOW_BUDGET_BYTES >= WORKER_BUDGET.remaining > before - 2 * STREAM_WINDOW_MAX
     if sized or not up:  # Otherwise the end of the body was not known in advance.
-        assert server.room <= 2 * FIRST_WINDOW or not up
+        assert server.recv_window <= 2 * INITIAL_WINDOW or not up
     for end in (client, server):
-        end.release()
-    assert OF_THIS_WORKER.left == before
+        end.release_budget()
+    assert WORKER_BUDGET.remaining == before
 
 
 def test_window_does_not_grow_while_the_receiver_is_blocked() -> None:
-    client, server = with_backend(), with_client(1000)
-    server.reach = STREAM_WINDOW_MAX
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
+    server.bdp = STREAM_WINDOW_MAX
     client.send_data(client.send_request(GET), bytes(SIZE), end_stream=True)
 
-    assert talk(client, server, flows=False) > SIZE // FIRST_WINDOW
-    assert server.size == FIRST_WINDOW
+    assert talk(client, server, flows=False) > SIZE // INITIAL_WINDOW
+    assert server.target_window == INITIAL_WINDOW
 
 
 def test_each_window_gets_a_limited_share_of_the_worker_budget() -> None:
-    before = OF_THIS_WORKER.left
-    taken = [OF_THIS_WORKER.take(STREAM_WINDOW_MAX) for _ in range(1000)]
-    left = OF_THIS_WORKER.left
-    OF_THIS_WORKER.left = before
+    before = WORKER_BUDGET.remaining
+    taken = [WORKER_BUDGET.reserve(STREAM_WINDOW_MAX) for _ in range(1000)]
+    left = WORKER_BUDGET.remaining
+    WORKER_BUDGET.remaining = before
 
     assert 0 < left < before // 8
     assert taken[0] > taken[8] > taken[20] > taken[-1] == 0
 
 
 def test_window_size_depends_on_the_round_trip_time() -> None:
-    assert window_for(0.0001) == NEAR_WINDOW
-    assert window_for(0.02) == window_for(0.1) == STREAM_WINDOW_MAX
+    assert window_for_rtt(0.0001) == NEAR_WINDOW
+    assert window_for_rtt(0.02) == window_for_rtt(0.1) == STREAM_WINDOW_MAX
 
 
 def test_reset_returns_the_window_of_its_stream() -> None:
     """This includes frames that arrive after the reset."""
-    client, server = with_backend(), with_client(1000)
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
     for _ in range(100):
         stream = client.send_request(GET)
         client.send_data(stream, bytes(60_000))
@@ -108,12 +108,12 @@ def test_reset_returns_the_window_of_its_stream() -> None:
         assert any(isinstance(event, StreamClosed) for event in client.events())
 
     assert server.unread == 0
-    assert server.room >= FIRST_WINDOW // 2
+    assert server.recv_window >= INITIAL_WINDOW // 2
 
 
 def test_many_small_window_updates_are_not_a_flood() -> None:
     """Go servers send them during an upload, for both the stream and the connection."""
-    client, server = with_backend(), with_client(1000)
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
     client.receive_data(server.data_to_send())
     stream = client.send_request(GET)
     for _ in range(100):
@@ -126,15 +126,15 @@ def test_many_small_window_updates_are_not_a_flood() -> None:
 
 
 def test_padding_does_not_use_up_the_window() -> None:
-    client, server = with_backend(), with_client(1000)
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
     stream = client.send_request(GET)
     server.receive_data(client.data_to_send() + frame(0, 8, stream, b"\xff" + bytes(255)) * 600)
 
-    assert server.streams[stream].room > 0 < server.room
+    assert server.streams[stream].recv_window > 0 < server.recv_window
 
 
 def test_response_on_a_stream_refused_by_goaway_affects_no_other() -> None:
-    client, server = with_backend(), with_client(1000)
+    client, server = new_upstream_connection(), new_downstream_connection(1000)
     client.receive_data(server.data_to_send())
     first, second = client.send_request(GET), client.send_request(GET)
     server.receive_data(client.data_to_send())

@@ -14,13 +14,13 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
-from http2.harness import say, speaking
+from http2.harness import h2_script, send_ok
 from lb.config.schema import Health
-from lb.health.probe import ProbeClient, ProbeResult, Subject
+from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
 from lb.model import Buffer, Endpoint, ListenerLimits, Upstream, UpstreamTimeouts
 from lb.proxy.clients import client
-from wire.harness import LISTENER, Origin, Proxy, answering, response, until
-from wire.plugin_harness import hooked
+from wire.harness import LISTENER, Origin, Proxy, response, response_script, until
+from wire.plugin_harness import proxy_with_hooks
 
 UPSTREAM = Upstream(
     "app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5)
@@ -130,7 +130,7 @@ def test_metadata_may_have_underscores_unless_it_aliases_a_header(
     for writes in (False, True):
         plugins = {"one": hook.replace("WRITES", str(writes))}
         with (
-            hooked([Endpoint(echo[1], echo[1])], plugins, upstream=UPSTREAM) as proxy,
+            proxy_with_hooks([Endpoint(echo[1], echo[1])], plugins, upstream=UPSTREAM) as proxy,
             grpc.insecure_channel(f"127.0.0.1:{proxy.port}") as channel,
         ):
             told = channel.unary_unary("/echo/Told")(b"", timeout=30, metadata=sent)
@@ -150,17 +150,17 @@ def test_streams(channel: grpc.Channel) -> None:
 
 def converse(channel: grpc.Channel) -> None:
     """Send each message only after the reply to the previous one."""
-    go_on = threading.Semaphore(1)
+    resume = threading.Semaphore(1)
 
     def questions() -> Messages:
         for n in range(100):
-            go_on.acquire()
+            resume.acquire()
             yield b"%d" % n
 
     answers = []
     for answer in channel.stream_stream("/echo/Both")(questions(), timeout=30):
         answers.append(int(answer))
-        go_on.release()
+        resume.release()
     assert answers == list(range(100))
 
 
@@ -276,15 +276,15 @@ def test_grpc_health_check_queries_the_service(
 
 
 def test_http2_health_check_requests_a_path() -> None:
-    with Origin(speaking(lambda h2, event, _: say(h2, event))) as origin:
+    with Origin(h2_script(lambda h2, event, _: send_ok(h2, event))) as origin:
         assert probe(origin.address, {"path": "/up", "body": "ok"}).ok
         assert not probe(origin.address, {"path": "/up", "body": "no"}).ok
-    with Origin(speaking(misdirected)) as origin:
+    with Origin(h2_script(misdirected)) as origin:
         hint = "; the Host header was a: if the backend expects another, set health.host"
         assert probe(origin.address, {"path": "/up"}).reason.endswith(hint)
         assert probe(origin.address, {"type": "grpc"}).reason.endswith(hint)
         assert not probe(origin.address, {"path": "/up", "host": "b"}).reason.endswith(hint)
-    with Origin(answering(response())) as origin:
+    with Origin(response_script(response())) as origin:
         assert "the backend uses HTTP/1.1" in probe(origin.address, {"path": "/up"}).reason
 
 
@@ -296,8 +296,8 @@ def probe(address: str, check: dict[str, str]) -> ProbeResult:
     async def ask() -> ProbeResult:
         client = ProbeClient()
         try:
-            return await client.ask(
-                Subject("app", address, "a", Health.model_validate(check), http2=True)
+            return await client.probe(
+                ProbeTarget("app", address, "a", Health.model_validate(check), http2=True)
             )
         finally:
             await client.close()

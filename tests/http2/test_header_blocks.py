@@ -11,8 +11,8 @@ import pytest
 from http2.harness import SETTINGS, frame
 from lb.http2.events import ResponseReceived, StreamClosed
 from lb.http2.hpack import WORK_MAX, Decoder, HpackError
-from lb.http2.sender import END_HEADERS, FRAME_BYTES_MAX, HEADERS, MORE
-from lb.http2.settings import HEAD_BYTES_MAX, with_backend
+from lb.http2.sender import CONTINUATION, END_HEADERS, FRAME_BYTES_MAX, HEADERS
+from lb.http2.settings import HEAD_BYTES_MAX, new_upstream_connection
 
 GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 OK = b"\x88"
@@ -41,7 +41,7 @@ BLOCKS = {
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
     """Only its own stream fails, whether the block holds response headers or trailers."""
-    engine = with_backend()
+    engine = new_upstream_connection()
     first, second = (engine.send_request(GET, end_stream=True) for _ in range(2))
     engine.receive_data(SETTINGS + before)
     block = OK + BLOCKS[kind] + b"\x40\x01a\x01b"
@@ -50,8 +50,8 @@ def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
     try:
         for at in range(0, len(block), FRAME_BYTES_MAX):
             piece = block[at : at + FRAME_BYTES_MAX]
-            engine.receive_data(frame(MORE if at else HEADERS, 0, first, piece))
-        engine.receive_data(frame(MORE, END_HEADERS, first))
+            engine.receive_data(frame(CONTINUATION if at else HEADERS, 0, first, piece))
+        engine.receive_data(frame(CONTINUATION, END_HEADERS, first))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -59,7 +59,7 @@ def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
     assert peak < 4 * HEAD_BYTES_MAX
     closed = engine.events()[-1]
     assert isinstance(closed, StreamClosed)
-    assert (closed.stream_id, closed.why) == (
+    assert (closed.stream_id, closed.reason) == (
         first,
         f"the headers are larger than {HEAD_BYTES_MAX} bytes",
     )

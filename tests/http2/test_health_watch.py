@@ -69,8 +69,8 @@ def two_servers() -> Iterator[tuple[dict[str, Server], Proxy]]:
 
 def ill(proxy: Proxy, servers: dict[str, Server], *names: str) -> None:
     """Mark the named backends as unhealthy and the others as healthy."""
-    verdicts = dict.fromkeys(servers, Health.HEALTHY) | dict.fromkeys(names, Health.UNHEALTHY)
-    proxy.install(verdicts=verdicts)
+    statuses = dict.fromkeys(servers, Health.HEALTHY) | dict.fromkeys(names, Health.UNHEALTHY)
+    proxy.install(verdicts=statuses)
 
 
 def test_watch_moves_away_from_an_unhealthy_backend() -> None:

@@ -10,7 +10,7 @@ from hpack.huffman import HuffmanEncoder
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
 from lb.http2 import huffman
-from lb.http2.hpack import BAD, Decoder, Encoder, HpackError
+from lb.http2.hpack import INVALID_FIELD, Decoder, Encoder, HpackError
 
 CODE = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
 NAMES = [b":path", b":method", b"accept", b"cookie", b"authorization", b"etag"]
@@ -73,8 +73,11 @@ def test_malformed_block_is_rejected(block: bytes) -> None:
 def test_invalid_name_stays_invalid_when_indexed() -> None:
     decoder = Decoder(1000, 100)
 
-    assert decoder.decode(b"\x40\x01A\x011") == (BAD,)
-    assert decoder.decode(b"\xbe\x7e\x012") == (BAD, BAD)  # by full index and by name index
+    assert decoder.decode(b"\x40\x01A\x011") == (INVALID_FIELD,)
+    assert decoder.decode(b"\xbe\x7e\x012") == (
+        INVALID_FIELD,
+        INVALID_FIELD,
+    )  # by full index and by name index
 
 
 def test_oversized_block_is_dropped_but_updates_the_table() -> None:

@@ -16,9 +16,9 @@ from h2.windows import WindowManager
 
 from lb.http2 import events as ours
 from lb.http2.connection import Connection
-from lb.http2.flow_control import OF_THIS_WORKER
-from lb.http2.sender import EngineError
-from lb.http2.settings import with_backend, with_client
+from lb.http2.flow_control import WORKER_BUDGET
+from lb.http2.sender import H2ClosedError
+from lb.http2.settings import new_downstream_connection, new_upstream_connection
 
 REQUEST = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 TRAILERS = [(b"x-trailer", b"1")]
@@ -30,7 +30,9 @@ class Talk:
     def __init__(self, seed: int, *, server: bool) -> None:
         self.rng = random.Random(seed)
         self.server = server  # whether Accord is the server
-        self.ours: Connection = with_client(1000) if server else with_backend()
+        self.ours: Connection = (
+            new_downstream_connection(1000) if server else new_upstream_connection()
+        )
         how = H2Configuration(client_side=server, header_encoding=None)
         self.theirs = H2Connection(how)
         self.theirs.initiate_connection()
@@ -72,10 +74,10 @@ class Talk:
                 case ours.TrailersReceived():
                     self.end(True, False, event.stream_id)
                 case ours.StreamClosed(error_code=code) if code:
-                    assert not event.why, event.why
+                    assert not event.reason, event.reason
                     self.cut.add(event.stream_id)
                 case ours.ConnectionClosed():
-                    raise AssertionError(event.why)
+                    raise AssertionError(event.reason)
                 case _:
                     pass
 
@@ -155,7 +157,7 @@ class Talk:
             by_us, number, size = self.unread.pop()
             if by_us:
                 flows = self.rng.random() < 0.5
-                self.ours.acknowledge_received_data(size, number, flows=flows)
+                self.ours.acknowledge_received_data(size, number, may_grow=flows)
             elif size:
                 self.theirs.acknowledge_received_data(size, number)
 
@@ -210,7 +212,7 @@ class Talk:
     def attempt(self, by_us: bool, number: int) -> None:
         try:
             self.say(by_us, number, last=True)
-        except (EngineError, NoSuchStreamError):
+        except (H2ClosedError, NoSuchStreamError):
             self.cut.add(number)  # One of the peers has reset the stream.
 
 
@@ -223,10 +225,10 @@ def test_messages_arrive_intact_and_no_window_leaks(
     monkeypatch.setattr(
         WindowManager, "window_consumed", lambda self, size: size and consume(self, size)
     )
-    before = OF_THIS_WORKER.left
+    before = WORKER_BUDGET.remaining
     talk = Talk(seed, server=server)
     for _ in range(1500):
-        with suppress(EngineError, NoSuchStreamError):  # The peer may have reset the stream.
+        with suppress(H2ClosedError, NoSuchStreamError):  # The peer may have reset the stream.
             talk.act()
     talk.finish()
 
@@ -235,5 +237,5 @@ def test_messages_arrive_intact_and_no_window_leaks(
             assert talk.came[message] == talk.sent[message]
     end = talk.ours
     assert (end.unread, end.queued, len(end.streams)) == (0, 0, 0)
-    end.release()
-    assert OF_THIS_WORKER.left == before
+    end.release_budget()
+    assert WORKER_BUDGET.remaining == before

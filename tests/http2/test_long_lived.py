@@ -8,7 +8,7 @@ import pytest
 
 from lb.model import Upstream, UpstreamTimeouts
 from wire.harness import DEADLINE_S
-from wire.peers import Asked, Ends, pairs
+from wire.peers import ProtocolPair, ReceivedRequest, pairs
 
 
 @pairs
@@ -24,7 +24,7 @@ from wire.peers import Asked, Ends, pairs
     ids=["a model", "events", "a page", "messages", "a download"],
 )
 def test_only_streaming_and_model_responses_may_be_idle(
-    ends: Ends, path: bytes, accept: bytes, kind: bytes, begins: bool, whole: bool
+    ends: ProtocolPair, path: bytes, accept: bytes, kind: bytes, begins: bool, whole: bool
 ) -> None:
     """With `begins`, the backend pauses within the body; otherwise, before the headers."""
     thinks, go = threading.Event(), threading.Event()
@@ -33,7 +33,7 @@ def test_only_streaming_and_model_responses_may_be_idle(
         thinks.set()
         go.wait(DEADLINE_S)
 
-    def handle(asked: Asked) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         if not begins:
             think()
         asked.begin(200, (b"content-type", kind))
@@ -44,7 +44,7 @@ def test_only_streaming_and_model_responses_may_be_idle(
         asked.finish()
 
     late = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.1, stall=0.1))
-    with ends.meet(handle, upstream=late) as between, between.client() as client:
+    with ends.run_proxy(handle, upstream=late) as between, between.client() as client:
         length = (b"content-length", b"2")
         stream = client.send(path, (b"accept", accept), length, method=b"POST", body=b"{}")
         assert thinks.wait(DEADLINE_S)

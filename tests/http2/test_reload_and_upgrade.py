@@ -88,7 +88,7 @@ def test_reloads_and_upgrades_fail_no_request(tmp_path: Path) -> None:
         assert client.connections == 1
 
         assert daemon.admin("/v1/upgrade", "POST").status in (200, 202)
-        daemon.upgraded()
+        daemon.wait_upgraded()
         until(lambda: client.connections > 1 or client.failures, "a GOAWAY from the old worker")
         client.more(20)
         client.stop()

@@ -15,10 +15,10 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamReset
 from h2.settings import SettingCodes
 
-from http2.harness import connect, frame, say, speaking
-from lb.http2.resets import FORGOTTEN_S, RESETS_MAX, Resets
+from http2.harness import connect, frame, h2_script, send_ok
+from lb.http2.resets import RESET_EXPIRY_S, RESETS_MAX, ResetCounter
 from lb.model import Route, Upstream, UpstreamTimeouts
-from lb.proxy.backends.http2 import INTERIM_BYTES_MAX, PIECE_MIN
+from lb.proxy.backends.http2 import COALESCE_BYTES, INTERIM_BYTES_MAX
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.exchange import Exchange
@@ -74,7 +74,7 @@ class Guarded:
     def release(self) -> None:
         with self._lock:
             connection, h2, event = self._held.pop()
-            say(h2, event)
+            send_ok(h2, event)
             connection.send(h2.data_to_send())
 
 
@@ -130,13 +130,13 @@ def test_cancellations_fail_no_other_request(how: str) -> None:
 
 
 def test_resets_are_forgotten_after_a_quiet_period() -> None:
-    resets = Resets()
+    resets = ResetCounter()
     for now in (100.0, 120.0):
         resets.add(now)
 
-    assert resets.left(100, 100, 120.0 + FORGOTTEN_S) == 98
-    assert resets.left(100, 10, 120.0) == 18
-    assert resets.left(100, 100, 121.0 + FORGOTTEN_S) == 100
+    assert resets.remaining(100, 100, 120.0 + RESET_EXPIRY_S) == 98
+    assert resets.remaining(100, 10, 120.0) == 18
+    assert resets.remaining(100, 100, 121.0 + RESET_EXPIRY_S) == 100
 
 
 def test_lower_reset_limit_of_a_backend_is_learned() -> None:
@@ -156,8 +156,8 @@ def test_lower_reset_limit_of_a_backend_is_learned() -> None:
 def test_dead_connections_are_abandoned_despite_short_client_deadlines(
     protocol: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No request waits as long as DOUBT_S. One dead connection retires all three."""
-    monkeypatch.setattr("lb.proxy.backends.http2.DOUBT_S", 0.5)
+    """No request waits as long as PRESUMED_DEAD_S. One dead connection retires all three."""
+    monkeypatch.setattr("lb.proxy.backends.http2.PRESUMED_DEAD_S", 0.5)
     waiting = threading.Barrier(3, timeout=DEADLINE_S)
     dead: list[int] = []
     served: list[int] = []
@@ -165,12 +165,12 @@ def test_dead_connections_are_abandoned_despite_short_client_deadlines(
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         if dict(event.headers)[b":path"] == b"/first":
             waiting.wait()
-            say(h2, event)
+            send_ok(h2, event)
         else:
             (dead if number <= 3 else served).append(number)
 
     two = {SettingCodes.MAX_CONCURRENT_STREAMS: 2}
-    with Origin(speaking(handle, two)) as origin, Proxy([origin], upstream=H2) as proxy:
+    with Origin(h2_script(handle, two)) as origin, Proxy([origin], upstream=H2) as proxy:
         with connect(proxy) as client:
             for stream in [client.send(b"/first") for _ in range(6)]:
                 assert client.wait(stream).status == 200
@@ -181,8 +181,11 @@ def test_dead_connections_are_abandoned_despite_short_client_deadlines(
         assert isinstance(pool, Http2Pool)
         connections = pool._connections
         until(
-            lambda: pool.silent_since or any(monotonic() > each.doubted_at for each in connections),
-            "DOUBT_S after the client has left",
+            lambda: (
+                pool.silent_since
+                or any(monotonic() > each.presumed_dead_at for each in connections)
+            ),
+            "PRESUMED_DEAD_S after the client has left",
         )
 
         with connect(proxy) as client:
@@ -196,10 +199,10 @@ def test_connection_that_allows_no_more_streams_is_closed() -> None:
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 0})
-        say(h2, event)
+        send_ok(h2, event)
 
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         connect(proxy) as client,
     ):
@@ -210,7 +213,7 @@ def test_connection_that_allows_no_more_streams_is_closed() -> None:
 def test_a_slow_response_alone_does_not_retire_a_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("lb.proxy.backends.http2.DOUBT_S", 0.0)
+    monkeypatch.setattr("lb.proxy.backends.http2.PRESUMED_DEAD_S", 0.0)
     backend = Guarded()
     with (
         Origin(backend.script) as origin,
@@ -231,10 +234,10 @@ def test_interim_responses_are_limited(protocol: str) -> None:
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         for _ in range(200):
             h2.send_headers(event.stream_id, [(b":status", b"103"), (b"link", b"a" * 2000)])
-        say(h2, event)
+        send_ok(h2, event)
 
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         Proxy([origin], upstream=H2) as proxy,
         CLIENTS[protocol](proxy.connect()) as client,
     ):
@@ -278,7 +281,7 @@ def test_small_pieces_for_a_slow_client_are_joined(end: str) -> None:
         go.set()
         assert sent.wait(DEADLINE_S)
 
-        assert len(front.engine.streams[stream].queue) < 10 + 2 * count // PIECE_MIN
+        assert len(front.engine.streams[stream].queue) < 10 + 2 * count // COALESCE_BYTES
         client.h2.increment_flow_control_window(65535, stream)
         client.flush()
         while len(client.answers[stream].body) < 3 * len(last) + 2 * count:

@@ -13,7 +13,7 @@ from h2.connection import H2Connection
 from h2.events import RequestReceived
 from hpack import Decoder
 
-from http2.harness import PREFACE, SETTINGS, Script, frame, say, speaking
+from http2.harness import PREFACE, SETTINGS, Script, frame, h2_script, send_ok
 from http2.test_backends import H2
 from lb.model import Upstream
 from wire.harness import DEADLINE_S, Connection, Origin, Proxy, response, until
@@ -38,15 +38,15 @@ def head(stream: int, fields: list[Field], flags: int = END) -> bytes:
     return b"".join(frames)
 
 
-def text(octets: bytes) -> bytes:
-    size, coded = len(octets), b""
+def text(data: bytes) -> bytes:
+    size, coded = len(data), b""
     if size < 127:
-        return bytes([size]) + octets
+        return bytes([size]) + data
     size -= 127
     while size >= 128:
         coded += bytes([size % 128 + 128])
         size //= 128
-    return b"\x7f" + coded + bytes([size]) + octets
+    return b"\x7f" + coded + bytes([size]) + data
 
 
 def grown(more: int) -> bytes:
@@ -102,8 +102,8 @@ def over_http2(h2: H2Connection, event: RequestReceived, _: int) -> None:
         WAITING.append(event)
         return
     while path == b"/next" and WAITING:
-        say(h2, WAITING.pop())
-    say(h2, event)
+        send_ok(h2, WAITING.pop())
+    send_ok(h2, event)
 
 
 NEXT = threading.Event()
@@ -112,17 +112,17 @@ WAITING: list[RequestReceived] = []
 
 @pytest.mark.parametrize(
     ("script", "upstream"),
-    [(over_http1, Upstream("app")), (speaking(over_http2), H2)],
+    [(over_http1, Upstream("app")), (h2_script(over_http2), H2)],
     ids=["http/1.1", "h2"],
 )
 def test_client_fault_does_not_affect_other_streams(script: Script, upstream: Upstream) -> None:
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
-        for what, octets in OF_CLIENTS.items():
+        for what, data in OF_CLIENTS.items():
             NEXT.clear()
             with proxy.connect() as sock:
                 sock.sendall(PREFACE + SETTINGS + head(1, get(b"/slow")))
                 until(lambda: proxy.running, "the other request")
-                sock.sendall(octets + head(5, get(b"/next")))
+                sock.sendall(data + head(5, get(b"/next")))
                 assert ends(sock, {1, 5}) == {1: 0, 5: 0}, what
 
 
@@ -201,8 +201,8 @@ def test_backend_fault_does_not_affect_other_streams(client: str) -> None:
                     slow = number
                     asked.set()
                 elif path == b"/odd":
-                    what, octets = next(faults)
-                    sock.sendall(octets(number))
+                    what, data = next(faults)
+                    sock.sendall(data(number))
                     if what == GOODBYE:  # No more requests will use this connection.
                         sock.sendall(answered(slow, b"slow"))
                 else:  # The proxy has processed the fault by now.

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lb.errors import BackendError, ClientError
-from lb.http2.translate import read_request, read_response
+from lb.http2.translate import request_from_h2, response_from_h2
 
 LENGTHS = b" 5", b"5 ", b"\t5", b"5, 5", b"+5", b"5\r\nx: y", b"", b"0" * 30 + b"5"
 
 
 def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes]) -> None:
     pseudo = (b":method", method), (b":scheme", b"https"), (b":authority", b"a"), (b":path", path)
-    read_request([*pseudo, *more], None, 8192, 100, whole=False)
+    request_from_h2([*pseudo, *more], None, 8192, 100, end_stream=False)
 
 
 def test_valid_headers_are_accepted() -> None:
@@ -25,8 +25,8 @@ def test_content_length_must_be_a_plain_number(length: bytes) -> None:
     with pytest.raises(ClientError):
         ask(b"POST", b"/", (b"content-length", length))
     with pytest.raises(BackendError):
-        read_response(
-            [(b":status", b"200"), (b"content-length", length)], None, b"GET", whole=False
+        response_from_h2(
+            [(b":status", b"200"), (b"content-length", length)], None, b"GET", end_stream=False
         )
 
 
@@ -39,7 +39,7 @@ def test_line_breaks_in_pseudo_headers_are_rejected(more: bytes) -> None:
         with pytest.raises(ClientError):
             ask(method, path)
     with pytest.raises(BackendError):
-        read_response([(b":status", b"200" + more)], None, b"GET", whole=True)
+        response_from_h2([(b":status", b"200" + more)], None, b"GET", end_stream=True)
 
 
 def test_space_in_the_path_is_rejected() -> None:

@@ -12,10 +12,10 @@ import pytest
 
 from e2e.harness import Daemon, until
 from lb.http2.events import StreamClosed
-from lb.http2.settings import with_backend
+from lb.http2.settings import new_upstream_connection
 from lb.model import Buffer, Upstream, UpstreamLimits
-from lb.proxy.route_context import HELD_BYTES_MAX
-from wire.harness import DEADLINE_S, Connection, Origin, Proxy, answering, response
+from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from wire.harness import DEADLINE_S, Connection, Origin, Proxy, response, response_script
 
 MIB = 1024 * 1024
 CLIENTS, EACH = 10, 100
@@ -50,12 +50,12 @@ def test_queued_uploads_do_not_starve_the_active_one(held: int, full: bool) -> N
     limits = UpstreamLimits(1, 1000, 600.0)
     one_at_a_time = Upstream("app", limits=limits, buffer=Buffer(held) if held else None)
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=one_at_a_time) as proxy,
         proxy.connect() as sock,
     ):
-        proxy.server.worker.room -= HELD_BYTES_MAX * full
-        engine = with_backend()
+        proxy.server.worker.buffer_budget -= BUFFERED_BYTES_MAX * full
+        engine = new_upstream_connection()
         for _ in range(EACH):
             engine.send_data(engine.send_request(PUT), bytes(150_000 + 3 * held), end_stream=True)
         ends: list[int] = []
@@ -71,7 +71,7 @@ def test_queued_uploads_do_not_starve_the_active_one(held: int, full: bool) -> N
 
 def test_queued_uploads_share_one_limit_per_worker() -> None:
     """The limit covers all connections. Beyond it, each client is paused at its next data."""
-    clients, streams, octets = 12, 60, bytes(50_000)
+    clients, streams, raw = 12, 60, bytes(50_000)
     limits = UpstreamLimits(1, 10_000, 600.0)
     silent = threading.Event()
 
@@ -87,22 +87,22 @@ def test_queued_uploads_share_one_limit_per_worker() -> None:
         worker = proxy.server.worker
         socks = [stack.enter_context(proxy.connect()) for _ in range(clients)]
         for sock in socks:
-            engine = with_backend()
+            engine = new_upstream_connection()
             for _ in range(streams):
-                engine.send_data(engine.send_request(PUT), octets)
+                engine.send_data(engine.send_request(PUT), raw)
             sock.settimeout(0.2)
             with suppress(TimeoutError):
                 while True:
                     sock.sendall(engine.data_to_send())
                     engine.receive_data(sock.recv(65536))
-        until(lambda: worker.room < 0, "no more room")
+        until(lambda: worker.buffer_budget < 0, "no more room")
         # Data in transit may still arrive: up to one window per connection.
-        assert worker.room > -clients * 2 * MIB
+        assert worker.buffer_budget > -clients * 2 * MIB
 
         for sock in socks:
             sock.close()
         until(lambda: proxy.clients == 0, "the end of all")
-        until(lambda: worker.room == HELD_BYTES_MAX, "all room back")
+        until(lambda: worker.buffer_budget == BUFFERED_BYTES_MAX, "all room back")
         silent.set()
 
 
@@ -111,11 +111,11 @@ def test_queued_uploads_share_one_limit_per_worker() -> None:
 def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
     if shutil.which("h2load") is None:
         pytest.skip("h2load is not installed: Debian has it in nghttp2-client")
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
         while connection.request() is not None:
-            go_on.wait(600)
+            resume.wait(600)
             connection.send(response())
 
     upload = tmp_path / "upload"
@@ -138,7 +138,7 @@ def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
             return sum(float(each.split()[-1]) for each in lines if each.startswith("lb_queue_len"))
 
         until(lambda: waiting() >= CLIENTS * EACH - 1, "all but one in the queue")
-        go_on.set()
+        resume.set()
         said, _ = client.communicate()
 
         assert f" {CLIENTS * EACH} succeeded, 0 failed" in said

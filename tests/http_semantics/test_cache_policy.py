@@ -6,18 +6,18 @@ import pytest
 
 from lb.http.cache_policy import (
     TAGS_MAX,
-    Limits,
-    Question,
-    Terms,
-    changed_by,
-    conditions,
-    judge,
-    kept_lines,
-    question_in,
-    renewed,
-    tags_of,
-    variant,
-    vary_of,
+    CacheDefaults,
+    CacheRequest,
+    Freshness,
+    check_storable,
+    headers_to_store,
+    invalidated_targets,
+    merge_304_headers,
+    parse_cache_request,
+    parse_cache_tags,
+    parse_vary,
+    revalidation_headers,
+    variant_key,
 )
 
 NOW = 1_798_102_800.0  # Thu, 24 Dec 2026 09:00:00 GMT
@@ -31,8 +31,10 @@ def lines(*fields: str) -> bytes:
     return "".join(f"\r\n{field}" for field in fields).encode()
 
 
-def kept(*fields: str, status: int = 200, told: bool = False, limits: Limits = Limits()) -> object:  # noqa: B008
-    return judge(status, lines(*fields), limits, told=told, now=NOW)
+def kept(
+    *fields: str, status: int = 200, told: bool = False, limits: CacheDefaults = CacheDefaults()
+) -> object:
+    return check_storable(status, lines(*fields), limits, personal=told, now=NOW)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +61,7 @@ def kept(*fields: str, status: int = 200, told: bool = False, limits: Limits = L
 def test_freshness_lifetime_comes_from_response_headers(fields: list[str], seconds: int) -> None:
     terms = kept(*fields)
 
-    assert isinstance(terms, Terms)
+    assert isinstance(terms, Freshness)
     assert terms.lifetime == seconds
 
 
@@ -98,8 +100,8 @@ def test_errors_and_partial_responses_are_never_cached(status: int) -> None:
 
 @pytest.mark.parametrize("status", [404, 410])
 def test_not_found_response_is_cached_only_with_explicit_freshness(status: int) -> None:
-    assert isinstance(kept("Cache-Control: max-age=60", status=status), Terms)
-    assert isinstance(kept(status=status, limits=Limits(lifetime=1.0)), str)
+    assert isinstance(kept("Cache-Control: max-age=60", status=status), Freshness)
+    assert isinstance(kept(status=status, limits=CacheDefaults(lifetime=1.0)), str)
 
 
 def test_authenticated_response_is_cached_only_if_shareable() -> None:
@@ -107,8 +109,8 @@ def test_authenticated_response_is_cached_only_if_shareable() -> None:
     assert isinstance(kept("Cache-Control: max-age=60, must-revalidate", told=True), str)
     for word in ("public, max-age=60", "s-maxage=60"):
         terms = kept(f"Cache-Control: {word}", told=True)
-        assert isinstance(terms, Terms)
-        assert terms.for_all
+        assert isinstance(terms, Freshness)
+        assert terms.public
 
 
 @pytest.mark.parametrize(
@@ -118,14 +120,14 @@ def test_authenticated_response_is_cached_only_if_shareable() -> None:
 def test_initial_age_is_counted(value: str, age: int) -> None:
     terms = kept("Cache-Control: max-age=60", f"Age: {value}")
 
-    assert isinstance(terms, Terms)
+    assert isinstance(terms, Freshness)
     assert terms.age == age
 
 
 def test_route_lifetime_applies_without_explicit_freshness() -> None:
-    moment = Limits(lifetime=1.0, stale=60.0)
+    moment = CacheDefaults(lifetime=1.0, stale=60.0)
 
-    assert kept(limits=moment) == Terms(1.0, 0.0, False, 60.0, 60.0)
+    assert kept(limits=moment) == Freshness(1.0, 0.0, False, 60.0, 60.0)
     assert isinstance(kept(limits=moment, told=True), str)
     assert isinstance(kept("Set-Cookie: a=b", limits=moment), str)
     assert isinstance(kept("Pragma: no-cache", limits=moment), str)
@@ -147,15 +149,15 @@ def test_route_lifetime_applies_without_explicit_freshness() -> None:
 def test_stale_while_revalidate_and_stale_if_error_windows(
     said: str, while_asked: float, if_failed: float
 ) -> None:
-    terms = kept(f"Cache-Control: {said}", limits=Limits(stale=60.0))
+    terms = kept(f"Cache-Control: {said}", limits=CacheDefaults(stale=60.0))
 
-    assert isinstance(terms, Terms)
-    assert (terms.while_asked, terms.if_failed) == (while_asked, if_failed)
+    assert isinstance(terms, Freshness)
+    assert (terms.stale_while_revalidate, terms.stale_if_error) == (while_asked, if_failed)
 
 
-def asked(*fields: str) -> Question | None:
+def asked(*fields: str) -> CacheRequest | None:
     forwarded = lines("Accept: */*", *fields)
-    return question_in(lines("Host: a") + forwarded + b"\r\n", forwarded)
+    return parse_cache_request(lines("Host: a") + forwarded + b"\r\n", forwarded)
 
 
 @pytest.mark.parametrize(
@@ -165,13 +167,13 @@ def asked(*fields: str) -> Question | None:
      "X.HTTP.Method.Override: HEAD", "x_method_override: PUT"],
 )  # fmt: skip
 def test_request_that_only_a_backend_can_evaluate_bypasses_the_cache(field: str) -> None:
-    assert asked() == Question()
+    assert asked() == CacheRequest()
     assert asked(field) is None
 
 
 def test_conditional_and_range_requests_select_from_the_cache() -> None:
-    assert asked('If-None-Match: "1"') == Question(selects=True)
-    assert asked("Range: bytes=0-1") == Question(selects=True)
+    assert asked('If-None-Match: "1"') == CacheRequest(conditional=True)
+    assert asked("Range: bytes=0-1") == CacheRequest(conditional=True)
 
 
 @pytest.mark.parametrize(
@@ -189,16 +191,16 @@ def test_conditional_and_range_requests_select_from_the_cache() -> None:
     ],
 )
 def test_credentials_are_recognized_in_various_headers(field: str, told: bool) -> None:
-    assert asked(field) == Question(told=told)
+    assert asked(field) == CacheRequest(personal=told)
 
 
 def test_variants_are_compared_as_they_are_forwarded() -> None:
-    names = vary_of(lines("Vary: Accept-Encoding, foo", "vary: Foo,"))
+    names = parse_vary(lines("Vary: Accept-Encoding, foo", "vary: Foo,"))
     assert names == (b"accept-encoding", b"foo")
 
     def said(*fields: str) -> tuple[bytes, ...]:
         assert names is not None
-        return variant(names, lines(*fields) + b"\r\n")
+        return variant_key(names, lines(*fields) + b"\r\n")
 
     same = said("Accept-Encoding: gzip, br", "Foo: 1, 2")
     assert same == said("foo:1, 2 ", "Other: 1", "ACCEPT-ENCODING: gzip, br")
@@ -222,7 +224,7 @@ def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
         "Content-Type: text/html",
     )
 
-    assert tags_of(answer) == {
+    assert parse_cache_tags(answer) == {
         *(
             "shop",
             "a b",
@@ -239,20 +241,22 @@ def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
         ),
         *("cat_p_1", "FPC"),
     }
-    assert kept_lines(answer) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
+    assert headers_to_store(answer) == lines(
+        'Cache-Groups: "shop", "a b"', "Content-Type: text/html"
+    )
     many = "Surrogate-Key: " + " ".join(map(str, range(TAGS_MAX + 1)))
     assert kept("Cache-Control: max-age=60", many) == f"more than {TAGS_MAX} tags"
 
 
 def test_an_unterminated_cache_group_is_read_once() -> None:
-    assert tags_of(lines('Cache-Groups: "a", "b\\"c')) == {"a", 'b\\"c'}
+    assert parse_cache_tags(lines('Cache-Groups: "a", "b\\"c')) == {"a", 'b\\"c'}
 
 
 def test_304_updates_stored_headers_except_those_of_the_body() -> None:
     old = lines("ETag: 1", "X-Old: 1", "Cache-Control: max-age=1", "Content-Type: text/css")
     new = lines("ETag: 1", "cache-control: max-age=9", "X-New: 1", "Content-Type: text/html")
 
-    assert renewed(old, new) == lines(
+    assert merge_304_headers(old, new) == lines(
         "X-Old: 1", "Content-Type: text/css", "ETag: 1", "cache-control: max-age=9", "X-New: 1"
     )
 
@@ -260,8 +264,8 @@ def test_304_updates_stored_headers_except_those_of_the_body() -> None:
 def test_revalidation_uses_the_stored_validators() -> None:
     answer = lines('ETag: W/"1"', "Last-Modified: then", "ETag: 2")
 
-    assert conditions(answer) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
-    assert conditions(lines("Date: now")) == b""
+    assert revalidation_headers(answer) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
+    assert revalidation_headers(lines("Date: now")) == b""
 
 
 @pytest.mark.parametrize(
@@ -278,4 +282,4 @@ def test_revalidation_uses_the_stored_validators() -> None:
     ],
 )
 def test_write_invalidates_its_target_and_location(location: str, changed: list[bytes]) -> None:
-    assert changed_by(b"shop.example", b"/a", lines(f"Location: {location}")) == changed
+    assert invalidated_targets(b"shop.example", b"/a", lines(f"Location: {location}")) == changed

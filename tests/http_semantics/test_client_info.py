@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.client_info import behind, direct
+from lb.http.client_info import direct_client, forwarded_client
 from lb.net.cidr import Networks
-from lb.net.ip import client_ip, of_socket
+from lb.net.ip import normalise_peer_ip, parse_client_ip
 
 TRUST = Networks(["10.0.0.0/8", "192.0.2.7/32", "2001:db8::/32"])
 
@@ -34,10 +34,10 @@ TRUST = Networks(["10.0.0.0/8", "192.0.2.7/32", "2001:db8::/32"])
     ],
 )
 def test_the_chain_is_walked_from_the_right(fields: bytes, client: str) -> None:
-    peer = behind(b"\r\n" + fields + b"\r\n", direct("10.0.0.1"), TRUST)
+    peer = forwarded_client(b"\r\n" + fields + b"\r\n", direct_client("10.0.0.1"), TRUST)
 
     assert peer.address == client
-    assert peer.chain.endswith(b"10.0.0.1")
+    assert peer.forwarded_for.endswith(b"10.0.0.1")
 
 
 def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
@@ -46,10 +46,10 @@ def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
         b"\r\nX-Request-ID: abc-1\r\nX-Forwarded-For: 203.0.113.5\r\n"
     )
 
-    peer = behind(block, direct("10.0.0.1"), TRUST)
+    peer = forwarded_client(block, direct_client("10.0.0.1"), TRUST)
 
     assert (peer.proto, peer.host, peer.request_id) == (b"https", b"www.example.com", b"abc-1")
-    assert peer.chain == b"203.0.113.5, 10.0.0.1"
+    assert peer.forwarded_for == b"203.0.113.5, 10.0.0.1"
 
 
 @pytest.mark.parametrize(
@@ -62,14 +62,18 @@ def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
 )
 def test_addresses_are_forwarded_without_ports(said: bytes, chain: bytes) -> None:
     """With ports, Express, Koa, Werkzeug and Hypercorn treated each connection as a new client."""
-    peer = behind(b"\r\nX-Forwarded-For: " + said + b"\r\n", direct("10.0.0.1"), TRUST)
+    peer = forwarded_client(
+        b"\r\nX-Forwarded-For: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST
+    )
 
-    assert peer.chain == chain + b", 10.0.0.1"
+    assert peer.forwarded_for == chain + b", 10.0.0.1"
 
 
 @pytest.mark.parametrize(("said", "proto"), [(b"wss", b"https"), (b"ws", b"http")])
 def test_traefik_websocket_schemes_are_understood(said: bytes, proto: bytes) -> None:
-    peer = behind(b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct("10.0.0.1"), TRUST)
+    peer = forwarded_client(
+        b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST
+    )
 
     assert peer.proto == proto
 
@@ -80,7 +84,7 @@ def test_odd_or_repeated_claims_are_dropped() -> None:
         b"\r\nX-Request-ID: a b\r\n"
     )
 
-    peer = behind(block, direct("10.0.0.1"), TRUST)
+    peer = forwarded_client(block, direct_client("10.0.0.1"), TRUST)
 
     assert (peer.proto, peer.host, peer.request_id) == (b"http", None, None)
 
@@ -118,7 +122,7 @@ def test_trusted_network_may_be_ipv4_mapped() -> None:
     ],
 )
 def test_socket_peer_address_is_normalized(name: str, address: str) -> None:
-    assert of_socket(name) == address == str(client_ip(name))
+    assert normalise_peer_ip(name) == address == str(parse_client_ip(name))
 
 
 def test_unix_sockets_are_trusted_only_if_listed() -> None:
@@ -131,4 +135,4 @@ def test_unix_sockets_are_trusted_only_if_listed() -> None:
 def test_headers_never_raise_and_are_ignored_past_an_untrusted_hop(value: bytes) -> None:
     block = b"\r\nX-Forwarded-For: " + value + b", 203.0.113.5\r\n"
 
-    assert behind(block, direct("10.0.0.1"), TRUST).address == "203.0.113.5"
+    assert forwarded_client(block, direct_client("10.0.0.1"), TRUST).address == "203.0.113.5"

@@ -7,18 +7,21 @@ from email.utils import formatdate
 
 import pytest
 
-from lb.http.conditional import Selection, conditions_of, head_of_part, read_date, select
-from lb.http.message import RequestFields, head_of
+from lb.http.conditional import Selection, derive_response_head, parse_http_date, request_conditions
+from lb.http.conditional import evaluate_conditions as select
+from lb.http.message import RequestFields, build_response_head
 
 CHANGED = b"Thu, 24 Dec 2026 10:00:00 GMT"
 BEFORE = "Thu, 24 Dec 2026 09:59:59 GMT"
 AFTER = "Thu, 24 Dec 2026 10:00:01 GMT"
 
 
-def judge(*fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10) -> Selection:
+def evaluate_conditions(
+    *fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10
+) -> Selection:
     block = "".join(f"\r\n{field}" for field in ("Host: a", *fields)).encode() + b"\r\n"
     return select(
-        method, conditions_of(RequestFields(block)), etag=etag, modified=CHANGED, size=size
+        method, request_conditions(RequestFields(block)), etag=etag, modified=CHANGED, size=size
     )
 
 
@@ -57,25 +60,25 @@ def told(chosen: Selection) -> tuple[int, int, int, bytes]:
     ],
 )  # fmt: skip
 def test_preconditions_determine_the_status(fields: list[str], status: int) -> None:
-    assert judge(*fields).status == status
-    assert judge(*fields, method=b"HEAD").status == status
+    assert evaluate_conditions(*fields).status == status
+    assert evaluate_conditions(*fields, method=b"HEAD").status == status
 
 
 def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
-    def judge_placed(said: bytes, placed: str) -> int:
-        block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", read_date(placed.encode())
+    def status_for_stored(said: bytes, placed: str) -> int:
+        block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", parse_http_date(placed.encode())
         assert at is not None
-        asked = conditions_of(RequestFields(block))
-        return select(b"GET", asked, etag=b"", modified=CHANGED, size=1, placed=at).status
+        asked = request_conditions(RequestFields(block))
+        return select(b"GET", asked, etag=b"", modified=CHANGED, size=1, deployed_at=at).status
 
-    assert judge_placed(AFTER.encode(), AFTER) == 200
-    assert judge_placed(AFTER.encode(), BEFORE) == 304
-    assert judge_placed(CHANGED, AFTER) == 304, "the date that the client received"
+    assert status_for_stored(AFTER.encode(), AFTER) == 200
+    assert status_for_stored(AFTER.encode(), BEFORE) == 304
+    assert status_for_stored(CHANGED, AFTER) == 304, "the date that the client received"
 
 
 def test_response_without_validators_is_never_304() -> None:
     block = f'\r\nIf-None-Match: ""\r\nIf-Modified-Since: {AFTER}\r\n'.encode()
-    asked = conditions_of(RequestFields(block))
+    asked = request_conditions(RequestFields(block))
 
     assert select(b"GET", asked, etag=b"", modified=b"", size=1).status == 200
 
@@ -102,8 +105,8 @@ def test_response_without_validators_is_never_304() -> None:
     ],
 )
 def test_byte_ranges_are_selected(asked: str, answer: tuple[int, int, int, bytes]) -> None:
-    assert told(judge(f"Range: {asked}")) == answer
-    assert judge(f"Range: {asked}", method=b"HEAD").status == 200
+    assert told(evaluate_conditions(f"Range: {asked}")) == answer
+    assert evaluate_conditions(f"Range: {asked}", method=b"HEAD").status == 200
 
 
 @pytest.mark.parametrize(
@@ -116,11 +119,11 @@ def test_byte_ranges_are_selected(asked: str, answer: tuple[int, int, int, bytes
     ],
 )
 def test_repeated_or_lookalike_headers_are_ignored(fields: list[str]) -> None:
-    assert told(judge(*fields)) == (200, 0, 10, b"")
+    assert told(evaluate_conditions(*fields)) == (200, 0, 10, b"")
 
 
 def test_range_on_an_empty_response_is_ignored() -> None:
-    assert told(judge("Range: bytes=0-", size=0)) == (200, 0, 0, b"")
+    assert told(evaluate_conditions("Range: bytes=0-", size=0)) == (200, 0, 0, b"")
 
 
 @pytest.mark.parametrize(
@@ -137,7 +140,10 @@ def test_range_on_an_empty_response_is_ignored() -> None:
 def test_if_range_requires_an_exact_validator_match(
     condition: str, etag: bytes, status: int
 ) -> None:
-    assert judge("Range: bytes=0-1", f"If-Range: {condition}", etag=etag).status == status
+    assert (
+        evaluate_conditions("Range: bytes=0-1", f"If-Range: {condition}", etag=etag).status
+        == status
+    )
 
 
 def test_304_omits_body_headers() -> None:
@@ -146,11 +152,11 @@ def test_304_omits_body_headers() -> None:
         b"\r\nContent-Security-Policy: x\r\nVary: Accept"
     )
 
-    whole = head_of(200, b"200 OK", fields, 10, dated=False)
-    head = head_of_part(whole, Selection(304, 0, 0))
+    whole = build_response_head(200, b"200 OK", fields, 10, has_date=False)
+    head = derive_response_head(whole, Selection(304, 0, 0))
 
     assert (head.status, head.text, head.fields.length) == (304, b"304 Not Modified", -1)
-    assert head.fields.kept == (
+    assert head.fields.forwarded == (
         b"\r\nETag: 1\r\nContent-Location: /a\r\nContent-Security-Policy: x\r\nVary: Accept"
     )
 
@@ -176,9 +182,9 @@ def test_304_omits_body_headers() -> None:
 def test_http_dates_are_parsed(text: str, date: tuple[int, int, int, int, int, int] | None) -> None:
     expected = int(datetime(*date, tzinfo=UTC).timestamp()) if date else None
 
-    assert read_date(text.encode()) == expected
+    assert parse_http_date(text.encode()) == expected
 
 
 def test_formatted_date_round_trips() -> None:
     for seconds in range(0, 4_000_000_000, 12_345_678):
-        assert read_date(formatdate(seconds, usegmt=True).encode()) == seconds
+        assert parse_http_date(formatdate(seconds, usegmt=True).encode()) == seconds

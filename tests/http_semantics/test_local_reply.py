@@ -9,18 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.error_pages import on_page
-from lb.http.local_reply import PROXY_ERRORS, Reply, render
+from lb.http.error_pages import render_error_page
+from lb.http.local_reply import PROXY_ERRORS, Reply, render_reply
 
 DATE = b"Tue, 24 Nov 2026 15:00:00 GMT"
 
 
-def parse(octets: bytes, method: str) -> tuple[h11.Response, bytes]:
+def parse(data: bytes, method: str) -> tuple[h11.Response, bytes]:
     """Parse a complete response as a client would, and assert that no bytes remain."""
     client = h11.Connection(h11.CLIENT)
     client.send(h11.Request(method=method, target="/", headers=[("Host", "a")]))
     client.send(h11.EndOfMessage())
-    client.receive_data(octets)
+    client.receive_data(data)
     response = client.next_event()
     assert isinstance(response, h11.Response)
     body = b""
@@ -39,9 +39,9 @@ def parse(octets: bytes, method: str) -> tuple[h11.Response, bytes]:
 def test_replies_are_valid(method: str, status: int, end: str, detail: str) -> None:
     reply = Reply(status, end, detail)
 
-    octets = render(reply, name=b"lb-0", date=DATE, close=False, method=method.encode())
+    data = render_reply(reply, name=b"lb-0", date=DATE, close=False, method=method.encode())
 
-    response, body = parse(octets, method)
+    response, body = parse(data, method)
     fields = dict(response.headers)
     assert response.status_code == status
     assert response.reason == HTTPStatus(status).phrase.encode()
@@ -58,9 +58,9 @@ def test_replies_are_valid(method: str, status: int, end: str, detail: str) -> N
 def test_proxy_status_names_the_setting() -> None:
     reply = Reply(413, "too_large", 'over route."up".body_max')
 
-    octets = render(reply, name=b"lb-0", date=DATE, close=True, method=b"POST")
+    data = render_reply(reply, name=b"lb-0", date=DATE, close=True, method=b"POST")
 
-    response, _ = parse(octets, "POST")
+    response, _ = parse(data, "POST")
     status = dict(response.headers)[b"proxy-status"]
     assert status == rb'lb-0; error=http_request_error; details="over route.\"up\".body_max"'
 
@@ -68,10 +68,12 @@ def test_proxy_status_names_the_setting() -> None:
 def test_error_page_expands_only_known_placeholders() -> None:
     reply = Reply(502, "backend_refused", "<refused> {id}")
 
-    asked = on_page(reply, "<p>{status} {reason}: {detail} ({id}, {upstream})</p>", "7-1", "app")
-    plain = on_page(reply, "<style>p { color: red }</style>", "7-1", "app")
+    asked = render_error_page(
+        reply, "<p>{status} {reason}: {detail} ({id}, {upstream})</p>", "7-1", "app"
+    )
+    plain = render_error_page(reply, "<style>p { color: red }</style>", "7-1", "app")
 
     assert asked.body == "<p>502 Bad Gateway: &lt;refused&gt; {id} (7-1, app)</p>"
     assert plain.body == "<style>p { color: red }</style>"
-    octets = render(asked, name=b"lb-0", date=DATE, close=True, method=b"GET")
-    assert dict(parse(octets, "GET")[0].headers)[b"content-type"] == b"text/html; charset=utf-8"
+    data = render_reply(asked, name=b"lb-0", date=DATE, close=True, method=b"GET")
+    assert dict(parse(data, "GET")[0].headers)[b"content-type"] == b"text/html; charset=utf-8"

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from lb.http.long_lived import may_be_late, may_pause
-from lb.http1.parser import read_request_head, read_response_head
+from lb.http.long_lived import is_long_poll, is_streaming
+from lb.http1.parser import parse_request_head, parse_response_head
 
 
 def late(method: str, target: str, field: str = "") -> bool:
-    octets = f"{method} {target} HTTP/1.1\r\nHost: a\r\n{field}\r\n".encode()
-    return may_be_late(read_request_head(octets, None, 8192, 100))
+    data = f"{method} {target} HTTP/1.1\r\nHost: a\r\n{field}\r\n".encode()
+    return is_long_poll(parse_request_head(data, None, 8192, 100))
 
 
 def pauses(kind: str, *, target: str = "/", sized: bool = False) -> bool:
     framing = "Content-Length: 9" if sized else "Transfer-Encoding: chunked"
-    octets = f"HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\n{framing}\r\n\r\n".encode()
+    data = f"HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\n{framing}\r\n\r\n".encode()
     request = f"POST {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
-    return may_pause(read_request_head(request, None, 8192, 100), read_response_head(octets, None))
+    return is_streaming(
+        parse_request_head(request, None, 8192, 100), parse_response_head(data, None)
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from hypothesis import given, reject, settings
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
-from lb.http.paths import normalise
-from lb.http.routing import normal_pattern
-from lb.http1.parser import read_request_head
+from lb.http.paths import normalise_path
+from lb.http.routing import normalise_pattern
+from lb.http1.parser import parse_request_head
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ from lb.http1.parser import read_request_head
     ],
 )
 def test_paths_are_normalized(path: str, normal: str) -> None:
-    assert normalise(path) == normal
+    assert normalise_path(path) == normal
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_paths_are_normalized(path: str, normal: str) -> None:
 )
 def test_invalid_paths_return_400(path: str) -> None:
     with pytest.raises(ClientError) as refused:
-        normalise(path)
+        normalise_path(path)
 
     assert refused.value.status == 400
 
@@ -98,28 +98,28 @@ PIECES = st.lists(
 @given(path=PIECES)
 def test_normalized_path_invariants(path: str) -> None:
     try:
-        normal = normalise(path)
+        normal = normalise_path(path)
     except ClientError:
         reject()
     assert normal.startswith("/")
     assert "//" not in normal
     assert not {".", ".."} & set(normal.split("/"))
-    assert normalise(normal) == normal
-    assert normalise(path.replace("q", "%71")) == normal
+    assert normalise_path(normal) == normal
+    assert normalise_path(path.replace("q", "%71")) == normal
 
 
 @settings(max_examples=500)
 @given(path=PIECES, query=st.sampled_from(["", "?", "?next=//a/../b;%41"]))
 def test_normal_flag_is_set_only_for_normalized_paths(path: str, query: str) -> None:
-    octets = f"GET {path}{query} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
-    if read_request_head(octets, None, 1000, 10).normal:
-        assert normalise(path) == path
+    data = f"GET {path}{query} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
+    if parse_request_head(data, None, 1000, 10).normalised:
+        assert normalise_path(path) == path
 
 
 def test_common_paths_are_flagged_as_normal_by_the_parser() -> None:
     for target in ("/", "/a/b.c", "/a/?q=%41", "/a?b=//c/../d;e"):
-        octets = f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
-        assert read_request_head(octets, None, 1000, 10).normal
+        data = f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
+        assert parse_request_head(data, None, 1000, 10).normalised
 
 
 @settings(max_examples=300)
@@ -131,7 +131,7 @@ def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: b
     for one in folders:
         if one == ".." and not kept:
             with pytest.raises(ClientError):
-                normalise(path)
+                normalise_path(path)
             return
         if one == "..":
             kept.pop()
@@ -139,15 +139,18 @@ def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: b
             kept.append(one)
     ends_open = bool(folders) and (folder or folders[-1] in (".", ".."))
 
-    assert normalise(path) == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
+    assert (
+        normalise_path(path)
+        == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
+    )
 
 
 def test_route_patterns_are_normalized() -> None:
-    assert normal_pattern(None) is None
-    assert normal_pattern("/") == "/"
-    assert normal_pattern("//") == "/"
-    assert normal_pattern("/v1//") == "/v1"
-    assert normal_pattern("=/v1/") == "=/v1/"
-    assert normal_pattern("~^/v1/") == "~^/v1/"
+    assert normalise_pattern(None) is None
+    assert normalise_pattern("/") == "/"
+    assert normalise_pattern("//") == "/"
+    assert normalise_pattern("/v1//") == "/v1"
+    assert normalise_pattern("=/v1/") == "=/v1/"
+    assert normalise_pattern("~^/v1/") == "~^/v1/"
     with pytest.raises(ClientError):
-        normal_pattern("/..")
+        normalise_pattern("/..")

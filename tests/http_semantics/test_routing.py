@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from lb.errors import ClientError
 from lb.http.routing import (
     NOT_FOUND,
-    Kind,
     Match,
+    MatchKind,
     Router,
-    conflicts,
-    host_in,
-    pick_share,
+    find_route_conflicts,
+    normalise_host,
+    pick_split_upstream,
 )
 from lb.model import Listener, Respond, Route
 
@@ -125,8 +125,8 @@ def test_match_kind_follows_the_route_action() -> None:
     split = Route("split", path="/split", split=(("api", 0.9), ("canary", 0.1)))
     routes = router(gone, split, to("api", path="/api"))
 
-    assert ask(routes, "/gone") == Match(Kind.RESPOND, gone)
-    assert ask(routes, "/split") == Match(Kind.FORWARD, split)
+    assert ask(routes, "/gone") == Match(MatchKind.RESPOND, gone)
+    assert ask(routes, "/split") == Match(MatchKind.FORWARD, split)
     assert ask(routes, "/api").upstream == "api"
 
 
@@ -201,7 +201,7 @@ def test_unmatched_method_returns_the_allowed_methods() -> None:
 
     match = ask(routes, "/x/1", method="POST")
 
-    assert match == Match(Kind.METHOD_NOT_ALLOWED, allow=("GET", "HEAD", "LOCK", "PUT"))
+    assert match == Match(MatchKind.METHOD_NOT_ALLOWED, allow=("GET", "HEAD", "LOCK", "PUT"))
     assert ask(routes, "/x", method="POST", host="a.org").allow == ("GET", "HEAD", "PUT")
     assert "PURGE" in ask(routes, "/x", method="POST", k="v").allow
     assert name(ask(routes, "/z", method="POST")) == "(forward)"  # the listener's default
@@ -232,23 +232,23 @@ def test_unmatched_request_uses_the_listener_default(
     match = ask(made)
 
     assert match.upstream == expected
-    assert match.kind is (Kind.NOT_FOUND if expected is None else Kind.FORWARD)
+    assert match.kind is (MatchKind.NOT_FOUND if expected is None else MatchKind.FORWARD)
 
 
 def test_single_returns_the_default_when_there_are_no_routes() -> None:
     none, inner = router(), router(to("r", listeners=("inner",)))
 
-    assert none.single("http") == Match(Kind.FORWARD, upstream="app")
-    assert none.single("inner") is NOT_FOUND
-    assert none.single("gone") is NOT_FOUND
-    assert inner.single("http") == Match(Kind.FORWARD, upstream="app")
-    single = inner.single("inner")
+    assert none.constant_match("http") == Match(MatchKind.FORWARD, upstream="app")
+    assert none.constant_match("inner") is NOT_FOUND
+    assert none.constant_match("gone") is NOT_FOUND
+    assert inner.constant_match("http") == Match(MatchKind.FORWARD, upstream="app")
+    single = inner.constant_match("inner")
     assert single is not None
     assert name(single) == "r"
 
 
 def router_single(*routes: Route) -> Match | None:
-    return router(*routes).single("http")
+    return router(*routes).constant_match("http")
 
 
 @pytest.mark.parametrize(
@@ -359,19 +359,19 @@ def test_router_agrees_with_the_reference_implementation(
             ),
         )
         assert name(match) == best.name
-    elif any("the route requires method" in reason.why for reason in reasons.values()):
+    elif any("the route requires method" in reason.reason for reason in reasons.values()):
         fields_fit = [
             route
             for route in routes
-            if "the route requires method" in reasons[route.name].why
+            if "the route requires method" in reasons[route.name].reason
             and all(value in headers(of) for of, value in route.headers)
         ]
         allow = sorted({one for route in fields_fit for one in route.methods})
         assert list(match.allow) == allow
-        assert (match.kind is Kind.METHOD_NOT_ALLOWED) is bool(allow)
+        assert (match.kind is MatchKind.METHOD_NOT_ALLOWED) is bool(allow)
     else:
-        assert match == Match(Kind.FORWARD, upstream="app")
-    single = made.single("http")
+        assert match == Match(MatchKind.FORWARD, upstream="app")
+    single = made.constant_match("http")
     assert single is None or name(single) == name(match)
 
 
@@ -390,7 +390,9 @@ def test_explaining_names_the_first_condition_that_fails() -> None:
         found = routes.explain(
             "http", asked["host"], asked["path"], asked["method"], lambda _: request.get("k", "")
         )
-        return [f"{reason.route}{'+' if reason.matches else '-'} {reason.why}" for reason in found]
+        return [
+            f"{reason.route}{'+' if reason.matches else '-'} {reason.reason}" for reason in found
+        ]
 
     assert why(k="v") == [
         "api+ host a.com, path /v1, method GET, header k: v",
@@ -418,7 +420,7 @@ CLIENTS = [b"10.%d.%d.%d" % (n % 7, n >> 8, n & 255) for n in range(40_000)]
 def test_split_follows_its_weights(keys: list[bytes]) -> None:
     route = split(("api", 0.9), ("canary", 0.09), ("static", 0.01))
 
-    got = Counter(pick_share(route, key) for key in keys)
+    got = Counter(pick_split_upstream(route, key) for key in keys)
 
     for upstream, share in route.split:
         assert got[upstream] / len(keys) == pytest.approx(share, abs=0.006)
@@ -428,22 +430,22 @@ def test_growing_split_keeps_its_existing_clients() -> None:
     few = split(("canary", 0.01), ("api", 0.99))
     more = split(("canary", 0.1), ("api", 0.9))
     for key in CLIENTS[:5000]:
-        if pick_share(few, key) == "canary":
-            assert pick_share(more, key) == "canary"
+        if pick_split_upstream(few, key) == "canary":
+            assert pick_split_upstream(more, key) == "canary"
 
 
 def test_rounding_in_split_weights_leaves_no_client_unassigned() -> None:
     thirds = split(("a", 1 / 3), ("b", 1 / 3), ("c", 0.333))
 
-    assert {pick_share(thirds, key) for key in CLIENTS} == {"a", "b", "c"}
-    assert pick_share(split(("a", 1.0), ("b", 0.0)), b"any") == "a"
+    assert {pick_split_upstream(thirds, key) for key in CLIENTS} == {"a", "b", "c"}
+    assert pick_split_upstream(split(("a", 1.0), ("b", 0.0)), b"any") == "a"
 
 
 def test_split_assignment_is_stable_across_versions() -> None:
     halves = split(("a", 0.5), ("b", 0.5))
 
     assert (
-        "".join(pick_share(halves, b"%d" % n) for n in range(32))
+        "".join(pick_split_upstream(halves, b"%d" % n) for n in range(32))
         == "abbababaababaabbbabaabbaaaabbbaa"
     )
 
@@ -474,7 +476,7 @@ def test_split_assignment_is_stable_across_versions() -> None:
 def test_conflicting_routes_are_detected(
     one: dict[str, object], other: dict[str, object], clash: bool
 ) -> None:
-    found = conflicts([to("a", **one), to("between", path="/between"), to("b", **other)])
+    found = find_route_conflicts([to("a", **one), to("between", path="/between"), to("b", **other)])
 
     assert found == ([("a", "b")] if clash else [])
 
@@ -543,7 +545,7 @@ def test_explanation_hides_credentials() -> None:
     routes = router(to("a", headers=(("x-origin", proof),)))
     for shown, says in (([], "x-origin to be ***, not none"), ([proof], "x-origin: ***")):
         reasons = routes.explain(("http"), "a", "/", "GET", lambda _, shown=shown: shown)  # type: ignore[misc]
-        assert reasons[0].why.endswith(says)
+        assert reasons[0].reason.endswith(says)
 
 
 @pytest.mark.parametrize(
@@ -551,4 +553,4 @@ def test_explanation_hides_credentials() -> None:
     [(b"A.com:80", "a.com"), (b"[::1]:8080", "[::1]"), (b"[::1]", "[::1]"), (None, "")],
 )
 def test_host_matching_ignores_the_port(value: bytes | None, name: str) -> None:
-    assert host_in(value) == name
+    assert normalise_host(value) == name

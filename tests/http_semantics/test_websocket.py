@@ -7,7 +7,7 @@ from time import process_time
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.websocket import GOING_AWAY, Frames
+from lb.http.websocket import GOING_AWAY, FrameTracker
 
 
 def frame(payload: bytes, masked: bool) -> bytes:
@@ -33,35 +33,35 @@ frames = st.lists(
 
 @given(frames, st.lists(st.integers(0, 400_000), max_size=20))
 def test_between_is_true_exactly_between_frames(sent: list[bytes], cuts: list[int]) -> None:
-    octets = b"".join(sent)
+    data = b"".join(sent)
     ends = {0}
     for each in sent:
         ends.add(max(ends) + len(each))
-    follower = Frames()
+    follower = FrameTracker()
     at = 0
-    for cut in sorted({cut % (len(octets) + 1) for cut in cuts} | {len(octets)}):
-        follower.take(octets[at:cut])
+    for cut in sorted({cut % (len(data) + 1) for cut in cuts} | {len(data)}):
+        follower.feed(data[at:cut])
         at = cut
-        assert follower.between == (at in ends)
+        assert follower.at_boundary == (at in ends)
 
 
 def test_close_frame_is_a_complete_frame() -> None:
-    follower = Frames()
+    follower = FrameTracker()
     for at in range(len(GOING_AWAY)):
-        assert follower.between == (at == 0)
-        follower.take(GOING_AWAY[at : at + 1])
-    assert follower.between
+        assert follower.at_boundary == (at == 0)
+        follower.feed(GOING_AWAY[at : at + 1])
+    assert follower.at_boundary
 
 
 def test_tracking_stops_after_too_many_empty_frames() -> None:
     """Each read full of empty frames used to block the worker for 0.1 s."""
-    follower = Frames()
+    follower = FrameTracker()
     between = []
     for size in (2 * 8000, 250_000):
-        follower.take(bytes(size))
-        between.append(follower.between)
+        follower.feed(bytes(size))
+        between.append(follower.at_boundary)
     assert between == [True, False]
     before = process_time()
     for _ in range(1000):
-        follower.take(bytes(250_000))
+        follower.feed(bytes(250_000))
     assert process_time() - before < 1, "a tenth of a second for each, when all were followed"

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.errors import OurError
-from lb.ipc import channel as link
-from lb.ipc.channel import Channel, Frame, Framer, FrameStream, Message
+from lb.errors import InternalError
+from lb.ipc import channel
+from lb.ipc.channel import Channel, Frame, FrameParser, FrameStream, Message
 
 PATIENCE = 5.0
 
@@ -43,25 +43,25 @@ class Ear:
 
 
 async def test_a_message_brings_its_descriptors() -> None:
-    ours, theirs = link.make_channel()
+    ours, theirs = channel.make_channel()
     here, there = Ear(ours), Ear(theirs)
-    fd = link.seal("edition", b"seven")
+    fd = channel.write_sealed_memfd("edition", b"seven")
     here.channel.send("edition", [fd], number=7)
     await there.until(lambda: bool(there.heard))
     [(message, fds)] = there.heard
     assert message == {"kind": "edition", "number": 7}
-    assert [link.unseal(got) for got in fds] == [b"seven"]
+    assert [channel.read_memfd(got) for got in fds] == [b"seven"]
     assert not os.get_inheritable(fds[0])
-    link.close_all([fd, *fds])
+    channel.close_fds([fd, *fds])
     there.channel.close()
     await here.until(lambda: here.ended)
 
 
 async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
     """Otherwise a worker full of clients could not receive a new controller and become ready."""
-    ours, theirs = link.make_channel()
-    here, there = Ear(ours), Ear(theirs, link.SPARE_FDS)
-    fds, used = [link.seal("edition", b"seven")] * 3, list[int]()
+    ours, theirs = channel.make_channel()
+    here, there = Ear(ours), Ear(theirs, channel.SPARE_FDS)
+    fds, used = [channel.write_sealed_memfd("edition", b"seven")] * 3, list[int]()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))), hard))
     try:
@@ -73,34 +73,36 @@ async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
         await there.until(lambda: len(there.heard) == 2)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        link.close_all(used)
-    assert [[link.unseal(got) for got in fds] for _, fds in there.heard] == [[b"seven"] * 3] * 2
-    link.close_all([fds[0], *(fd for _, fds in there.heard for fd in fds)])
+        channel.close_fds(used)
+    assert [[channel.read_memfd(got) for got in fds] for _, fds in there.heard] == [
+        [b"seven"] * 3
+    ] * 2
+    channel.close_fds([fds[0], *(fd for _, fds in there.heard for fd in fds)])
     there.channel.close()
     await here.until(lambda: here.ended)
 
 
 async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
-    ours, theirs = link.make_channel()
+    ours, theirs = channel.make_channel()
     here = Ear(ours)
     filler = "x" * 60_000
     for number in range(20):  # This exceeds the socket buffer before the peer reads.
-        fd = link.seal("n", str(number).encode())
+        fd = channel.write_sealed_memfd("n", str(number).encode())
         here.channel.send("filler", [fd], number=number, filler=filler)
         os.close(fd)
     there = Ear(theirs)
     await there.until(lambda: len(there.heard) == 20)
     assert [message["number"] for message, _ in there.heard] == list(range(20))
-    assert [int(link.unseal(fds[0])) for _, fds in there.heard] == list(range(20))
+    assert [int(channel.read_memfd(fds[0])) for _, fds in there.heard] == list(range(20))
     for _, fds in there.heard:
-        link.close_all(fds)
+        channel.close_fds(fds)
     here.channel.close()
     there.channel.close()
 
 
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "CHANNEL_QUEUE_MAX", 3)
-    ours, theirs = link.make_channel()
+    monkeypatch.setattr(channel, "CHANNEL_QUEUE_MAX", 3)
+    ours, theirs = channel.make_channel()
     here = Ear(ours)
     for _ in range(30):
         here.channel.send("filler", filler="x" * 60_000)
@@ -109,7 +111,7 @@ async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyP
 
 
 async def test_messages_sent_before_a_close_are_delivered() -> None:
-    ours, theirs = link.make_channel()
+    ours, theirs = channel.make_channel()
     there = Ear(theirs)
     here = Ear(ours)
     here.channel.send("hello", slot=1)
@@ -120,19 +122,19 @@ async def test_messages_sent_before_a_close_are_delivered() -> None:
 
 
 async def test_oversized_message_is_an_internal_error() -> None:
-    ours, theirs = link.make_channel()
+    ours, theirs = channel.make_channel()
     here = Ear(ours)
-    with pytest.raises(OurError):
-        here.channel.send("big", text="x" * link.MESSAGE_BYTES_MAX)
+    with pytest.raises(InternalError):
+        here.channel.send("big", text="x" * channel.MESSAGE_BYTES_MAX)
     here.channel.close()
     theirs.close()
 
 
 def test_a_sealed_memory_cannot_be_written() -> None:
-    fd = link.seal("x", b"as it is")
+    fd = channel.write_sealed_memfd("x", b"as it is")
     with pytest.raises(PermissionError):
         os.pwrite(fd, b"A", 0)
-    assert link.unseal(fd) == link.unseal(fd) == b"as it is"
+    assert channel.read_memfd(fd) == channel.read_memfd(fd) == b"as it is"
     os.close(fd)
 
 
@@ -143,18 +145,18 @@ def test_a_sealed_memory_cannot_be_written() -> None:
 def test_frames_survive_any_split(frames: list[tuple[str, bytes]], step: int) -> None:
     sent = [Frame(kind, {"name": f"n{i}"}, body) for i, (kind, body) in enumerate(frames)]
     data = b"".join(frame.pack() for frame in sent)
-    framer = Framer()
+    framer = FrameParser()
     got = [frame for i in range(0, len(data), step) for frame in framer.feed(data[i : i + step])]
     assert got == sent
 
 
 def test_oversized_frame_is_refused() -> None:
-    with pytest.raises(OurError):
-        list(Framer().feed(b"\xff" * 8))
+    with pytest.raises(InternalError):
+        list(FrameParser().feed(b"\xff" * 8))
 
 
 async def test_stream_carries_frames_and_reports_its_close() -> None:
-    ours, theirs = link.make_stream()
+    ours, theirs = channel.make_stream()
     got: list[Frame] = []
     arrived, ended = asyncio.Event(), asyncio.Event()
 
@@ -163,8 +165,8 @@ async def test_stream_carries_frames_and_reports_its_close() -> None:
         if frame.kind == "commit":
             arrived.set()
 
-    there = await link.open_stream(theirs, hear, lambda _: ended.set())
-    here = await link.open_stream(ours, hear)
+    there = await channel.open_stream(theirs, hear, lambda _: ended.set())
+    here = await channel.open_stream(ours, hear)
     here.send("part", b"x" * 1_000_000, name="upstream/api/0")
     here.send("commit", number=3)
     async with asyncio.timeout(PATIENCE):

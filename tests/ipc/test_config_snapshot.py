@@ -9,24 +9,24 @@ import orjson
 import pytest
 
 from lb.config.schema import Config
-from lb.errors import OurError
+from lb.errors import InternalError
 from lb.ipc import config_snapshot as editions
 from lb.ipc import endpoints
 from lb.ipc.config_snapshot import (
-    Assembly,
-    Composer,
-    Edition,
-    FormatError,
-    Sources,
-    _encode_verdicts,
-    decode_verdicts,
+    ConfigSnapshot,
+    SnapshotAssembler,
+    SnapshotBuilder,
+    SnapshotFormatError,
+    SnapshotInputs,
+    _encode_health,
+    decode_health,
     pack,
     unpack,
 )
-from lb.model import Endpoint, Health, Respond, State, WorkerConfig, authority_of
-from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
+from lb.model import Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
+from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
 
-VERDICTS = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
+STATUSES = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
 
 
 def upstream_part(name: str, index: int, *rows: str) -> bytes:
@@ -34,19 +34,19 @@ def upstream_part(name: str, index: int, *rows: str) -> bytes:
     return f'{{"upstream":"{name}","index":{index},"endpoints":[{endpoints}]}}'.encode()
 
 
-def whole(number: int = 1) -> Edition:
+def whole(number: int = 1) -> ConfigSnapshot:
     plans = (
         b'{"node":"n","via":"lb-00000000","generation":1,"listeners":[],"routes":[],'
         b'"upstreams":[],"access_log":{"output":"off","format":"json","redact":[]}}'
     )
-    return Edition(
+    return ConfigSnapshot(
         number,
         7,
         {
             "config": plans,
             "upstream/app/0": upstream_part("app", 0, "10.0.0.1:80", "10.0.0.2:80"),
             "upstream/api/0": upstream_part("api", 0, "10.0.0.3:80"),
-            "verdicts": VERDICTS,
+            "verdicts": STATUSES,
             "control/health": b"{}",
         },
     )
@@ -61,19 +61,19 @@ def test_snapshot_round_trips() -> None:
 
 @pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
 def test_truncated_snapshot_is_refused(cut: int) -> None:
-    with pytest.raises(FormatError, match=r"truncated|corrupt"):
+    with pytest.raises(SnapshotFormatError, match=r"truncated|corrupt"):
         unpack(pack(whole())[:cut])
 
 
 def test_a_snapshot_of_an_unknown_format_is_refused() -> None:
     packed = bytearray(pack(whole()))
     packed[5] = 99
-    with pytest.raises(FormatError, match="format 99"):
+    with pytest.raises(SnapshotFormatError, match="format 99"):
         unpack(bytes(packed))
 
 
 def test_invalid_snapshot_is_refused() -> None:
-    with pytest.raises(FormatError, match="is not a config"):
+    with pytest.raises(SnapshotFormatError, match="is not a config"):
         unpack(b"GET / HTTP/1.1\r\n\r\n")
 
 
@@ -81,31 +81,29 @@ def test_invalid_snapshot_is_refused() -> None:
 
 
 def test_full_snapshot_loads_all_parts() -> None:
-    change = Assembly().load(whole(number=3))
+    change = SnapshotAssembler().load(whole(number=3))
     assert change.number == 3
-    assert isinstance(change.plans, WorkerConfig)
+    assert isinstance(change.config, WorkerConfig)
     assert change.upstreams is not None
     assert [each.address for each in change.upstreams["app"]] == ["10.0.0.1:80", "10.0.0.2:80"]
     assert change.upstreams["api"] == (Endpoint("10.0.0.3:80", "10.0.0.3:80"),)
     assert change.upstreams["api"][0].state is State.ACTIVE
-    assert change.verdicts == {
-        "app": {"10.0.0.1:80": Health.HEALTHY, "10.0.0.2:80": Health.CHECKING}
-    }
+    assert change.health == {"app": {"10.0.0.1:80": Health.HEALTHY, "10.0.0.2:80": Health.CHECKING}}
 
 
 def test_commit_reports_only_changed_parts() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     assembly.load(whole())
     assembly.put("verdicts", b'{"app":{"10.0.0.1:80":"unhealthy"}}')
     change = assembly.commit(2)
-    assert change.plans is None
+    assert change.config is None
     assert change.upstreams is None
-    assert change.verdicts == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
-    assert assembly.commit(3).verdicts is None
+    assert change.health == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
+    assert assembly.commit(3).health is None
 
 
 def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     before = assembly.load(whole()).upstreams
     assembly.put("upstream/app/1", upstream_part("app", 1, "10.0.0.9:80"))
     after = assembly.commit(2).upstreams
@@ -116,7 +114,7 @@ def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
 
 
 def test_dropped_parts_are_removed() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     assembly.load(whole())
     assembly.drop("upstream/api/0")
     change = assembly.commit(2)
@@ -126,7 +124,7 @@ def test_dropped_parts_are_removed() -> None:
 
 
 def test_loading_drops_parts_missing_from_the_snapshot() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     assembly.put("upstream/old/0", upstream_part("old", 0, "10.0.0.1:80"))
     change = assembly.load(whole())
     assert change.upstreams is not None
@@ -134,23 +132,23 @@ def test_loading_drops_parts_missing_from_the_snapshot() -> None:
 
 
 def test_control_parts_are_not_for_workers() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     assembly.load(whole())
-    assert set(assembly.digests) == set(whole().for_workers())
+    assert set(assembly.digests) == set(whole().worker_parts())
 
 
 def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
     """After an upgrade is rolled back, the older version starts with the newer one's snapshot."""
     parts = dict(whole().parts)
     parts["config"] = parts["config"].replace(b'{"node"', b'{"news":[1],"node"')
-    change = Assembly().load(Edition(1, 7, parts | {"news": b'{"a":1}'}))
-    assert change == Assembly().load(whole())
+    change = SnapshotAssembler().load(ConfigSnapshot(1, 7, parts | {"news": b'{"a":1}'}))
+    assert change == SnapshotAssembler().load(whole())
 
 
 def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     assembly.put("verdicts", b"{}")
-    with pytest.raises(OurError, match="before it had received all"):
+    with pytest.raises(InternalError, match="before it had received all"):
         assembly.commit(1)
 
 
@@ -170,7 +168,7 @@ def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
     ],
 )
 def test_host_names_are_distinguished_from_other_addresses(address: str, answer: bool) -> None:
-    assert endpoints.is_name(address) is answer
+    assert endpoints.needs_resolving(address) is answer
 
 
 @pytest.mark.parametrize(
@@ -189,7 +187,7 @@ def test_host_names_are_distinguished_from_other_addresses(address: str, answer:
     ],
 )
 def test_authority_of_an_endpoint(address: str, host: str, said: str) -> None:
-    assert authority_of(address, host) == said
+    assert endpoint_authority(address, host) == said
 
 
 @pytest.mark.parametrize(
@@ -203,7 +201,7 @@ def test_authority_of_an_endpoint(address: str, host: str, said: str) -> None:
     ],
 )
 def test_endpoint_reports_the_name_it_was_resolved_from(address: str, name: str) -> None:
-    assert endpoints.found_by(address) == name
+    assert endpoints.backend_hostname(address) == name
 
 
 def test_endpoints_of_a_backend() -> None:
@@ -225,16 +223,16 @@ def test_endpoints_of_a_backend() -> None:
 def test_a_weight_is_shared_evenly_by_integers(
     counts: tuple[int, ...], weights: tuple[int, ...]
 ) -> None:
-    scale = editions.share_scale(counts)
-    assert tuple(editions.share_weight(1, count or 1, scale) for count in counts) == weights
+    scale = editions.weight_scale(counts)
+    assert tuple(editions.endpoint_weight(1, count or 1, scale) for count in counts) == weights
 
 
 def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
-    scale = editions.share_scale(range(1, 65))
+    scale = editions.weight_scale(range(1, 65))
     assert scale == editions.SCALE_MAX
-    shares = [64 * editions.share_weight(1, 64, scale), editions.share_weight(1, 1, scale)]
+    shares = [64 * editions.endpoint_weight(1, 64, scale), editions.endpoint_weight(1, 1, scale)]
     assert abs(shares[0] / shares[1] - 1) < 0.01
-    assert editions.share_weight(0, 3, scale) == 0
+    assert editions.endpoint_weight(0, 3, scale) == 0
 
 
 # Composition
@@ -246,7 +244,7 @@ def config_of(upstreams: dict[str, Any], **more: Any) -> Config:
 
 
 def entry(key: str, revision: int = 1, **fields: Any) -> BackendEntry:
-    return BackendEntry(key, Changed(By(), revision, 0.0), **fields)
+    return BackendEntry(key, ChangeStamp(Actor(), revision, 0.0), **fields)
 
 
 def upstream_of(*backends: BackendEntry) -> UpstreamEntry:
@@ -254,12 +252,14 @@ def upstream_of(*backends: BackendEntry) -> UpstreamEntry:
     return UpstreamEntry(revision, {each.key: each for each in backends})
 
 
-def compose(composer: Composer, config: Config, registry: Registry, **more: Any) -> Edition:
-    return composer.compose(Sources(config, registry, **more), 1)
+def compose(
+    composer: SnapshotBuilder, config: Config, registry: Registry, **more: Any
+) -> ConfigSnapshot:
+    return composer.build(SnapshotInputs(config, registry, **more), 1)
 
 
-def served(edition: Edition) -> dict[str, tuple[Endpoint, ...]]:
-    upstreams = Assembly().load(edition).upstreams
+def served(snapshot: ConfigSnapshot) -> dict[str, tuple[Endpoint, ...]]:
+    upstreams = SnapshotAssembler().load(snapshot).upstreams
     assert upstreams is not None
     return upstreams
 
@@ -275,39 +275,39 @@ def test_file_backends_serve_until_the_registry_has_the_upstream() -> None:
     registry = Registry(
         "r", 9, {"api": upstream_of(entry("10.0.0.3:80", state=State.DRAINING, backup=True))}
     )
-    edition = compose(Composer("n", "lb-0"), config, registry)
-    assert served(edition) == {
+    snapshot = compose(SnapshotBuilder("n", "lb-0"), config, registry)
+    assert served(snapshot) == {
         "app": (Endpoint("one", "10.0.0.1:80", 3),),
         "api": (Endpoint("10.0.0.3:80", "10.0.0.3:80", 1, State.DRAINING, backup=True),),
         "bare": (),
     }
-    assert edition.revision == 9
+    assert snapshot.revision == 9
 
 
 def test_upstream_part_has_the_keys_that_other_versions_read() -> None:
     """An upgrade is rolled back by upgrading to the previous version."""
     config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
-    part = compose(Composer("n", "lb-0"), config, Registry("r", 9)).parts["upstream/app/0"]
+    part = compose(SnapshotBuilder("n", "lb-0"), config, Registry("r", 9)).parts["upstream/app/0"]
     assert {"upstream", "index", "revision", "endpoints"} <= orjson.loads(part).keys()
 
 
 def test_empty_registry_upstream_overrides_the_file() -> None:
     config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
     registry = Registry("r", 9, {"app": upstream_of()})
-    assert served(compose(Composer("n", "lb-0"), config, registry)) == {"app": ()}
+    assert served(compose(SnapshotBuilder("n", "lb-0"), config, registry)) == {"app": ()}
 
 
 def test_upstreams_that_the_config_does_not_name_are_left_out() -> None:
     config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
     registry = Registry("r", 9, {"old": upstream_of(entry("10.0.0.3:80"))})
-    assert set(served(compose(Composer("n", "lb-0"), config, registry))) == {"app"}
+    assert set(served(compose(SnapshotBuilder("n", "lb-0"), config, registry))) == {"app"}
 
 
 def test_resolved_addresses_share_the_weight_of_their_name() -> None:
     config = config_of({"app": {"backends": ["a.example:80", "10.0.0.9:80", "b.example:80"]}})
     resolved = {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")}
-    edition = compose(Composer("n", "lb-0"), config, Registry("r"), resolved=resolved)
-    assert served(edition)["app"] == (
+    snapshot = compose(SnapshotBuilder("n", "lb-0"), config, Registry("r"), resolved=resolved)
+    assert served(snapshot)["app"] == (
         Endpoint("a.example:80", "10.0.0.1:80", 1, host="a.example"),
         Endpoint("a.example:80", "10.0.0.2:80", 1, host="a.example"),
         Endpoint("10.0.0.9:80", "10.0.0.9:80", 2),
@@ -322,9 +322,9 @@ def test_service_records_may_set_endpoint_weights() -> None:
         "resolved": {name: ("10.0.0.1:80", "10.0.0.2:80")},
         "weights": {name: {"10.0.0.1:80": 30.0, "10.0.0.2:80": 10.0}},
     }
-    composer = Composer("n", "lb-0")
-    edition = compose(composer, config, Registry("r"), **sources)
-    one, two, other = (each.weight for each in served(edition)["app"])
+    composer = SnapshotBuilder("n", "lb-0")
+    snapshot = compose(composer, config, Registry("r"), **sources)
+    one, two, other = (each.weight for each in served(snapshot)["app"])
     assert (one, two) == (3 * other / 4, other / 4)
     sources["weights"] = {}
     again = compose(composer, config, Registry("r"), **sources)
@@ -351,7 +351,11 @@ def test_worker_config_reflects_the_config() -> None:
         },
         access_log={"output": "off", "redact": "query"},
     )
-    plans = Assembly().load(compose(Composer("n", "lb-0"), config, Registry("r"))).plans
+    plans = (
+        SnapshotAssembler()
+        .load(compose(SnapshotBuilder("n", "lb-0"), config, Registry("r")))
+        .config
+    )
     assert plans is not None
     assert (plans.node, plans.via) == ("n", "lb-0")
     assert plans.listeners[0].addresses == ("127.0.0.1:8080",)
@@ -378,46 +382,46 @@ def test_worker_config_reflects_the_config() -> None:
 
 
 def test_unchanged_parts_are_reused() -> None:
-    composer = Composer("n", "lb-0")
+    composer = SnapshotBuilder("n", "lb-0")
     config = config_of({"app": {"backends": ["a.example:80"]}, "api": {}})
     registry = Registry("r", 1, {"api": upstream_of(entry("10.0.0.1:80"))})
     first = compose(composer, config, registry)
-    verdicts = {"api": {"10.0.0.1:80": Health.UNHEALTHY}}
-    second = compose(composer, config, registry, verdicts=verdicts)
+    statuses = {"api": {"10.0.0.1:80": Health.UNHEALTHY}}
+    second = compose(composer, config, registry, verdicts=statuses)
     changed = {name for name in first.parts if first.parts[name] is not second.parts[name]}
     assert changed == {"verdicts"}
     resolved = {"a.example:80": ("10.0.0.5:80",)}
-    third = compose(composer, config, registry, verdicts=verdicts, resolved=resolved)
+    third = compose(composer, config, registry, verdicts=statuses, resolved=resolved)
     changed = {name for name in first.parts if second.parts[name] is not third.parts[name]}
     assert changed == {"upstream/app/0"}
 
 
 def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
-    composer = Composer("n", "lb-0")
+    composer = SnapshotBuilder("n", "lb-0")
     config = config_of({"app": {}})
     backends = [entry(f"10.0.{index // 250}.{index % 250}:80") for index in range(1000)]
     registry = Registry("r", 1, {"app": upstream_of(*backends)})
-    edition = compose(composer, config, registry)
-    assert set(edition.for_workers()) == {
+    snapshot = compose(composer, config, registry)
+    assert set(snapshot.worker_parts()) == {
         "config",
         "upstream/app/0",
         "upstream/app/1",
         "verdicts",
     }
-    assert [each.key for each in served(edition)["app"]] == [each.key for each in backends]
+    assert [each.key for each in served(snapshot)["app"]] == [each.key for each in backends]
     backends[700] = entry(backends[700].key, revision=2, weight=5)
     registry = Registry("r", 2, {"app": upstream_of(*backends)})
     started = time.process_time()
     after = compose(composer, config, registry)
     assert time.process_time() - started < 0.02
-    assert after.parts["upstream/app/0"] is edition.parts["upstream/app/0"]
-    assert after.parts["upstream/app/1"] != edition.parts["upstream/app/1"]
+    assert after.parts["upstream/app/0"] is snapshot.parts["upstream/app/0"]
+    assert after.parts["upstream/app/1"] != snapshot.parts["upstream/app/1"]
 
 
 def test_a_starting_endpoint_is_written_so_that_older_workers_can_read_it() -> None:
-    verdicts = {"app": {"10.0.0.1:80": Health.STARTING, "10.0.0.2:80": Health.UNHEALTHY}}
+    statuses = {"app": {"10.0.0.1:80": Health.STARTING, "10.0.0.2:80": Health.UNHEALTHY}}
 
-    body = _encode_verdicts(verdicts)
+    body = _encode_health(statuses)
 
-    assert decode_verdicts(body) == verdicts
+    assert decode_health(body) == statuses
     assert b'"starting"' not in body

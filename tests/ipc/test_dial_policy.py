@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from lb.config.schema import Config
-from lb.discovery.admin_guard import Admins, KnownAdmins
-from lb.ipc.dial_policy import is_within
-from lb.ipc.endpoints import BackendRow, barred, dialled
-from lb.registry import BackendEntry, By, Changed, Member
+from lb.discovery.admin_guard import AdminEndpoints, AdminEndpointTracker
+from lb.ipc.dial_policy import is_endpoint_allowed
+from lb.ipc.endpoints import BackendRow, allowed_endpoints, denied_endpoints
+from lb.registry import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [
     "127.0.0.1:80",
@@ -46,8 +46,8 @@ NEAR = [
 
 @pytest.mark.parametrize("endpoint", NEAR)
 def test_local_addresses_need_explicit_token_permission(endpoint: str) -> None:
-    assert not is_within(endpoint, ())
-    assert not is_within(endpoint, ("10.0.0.0/8", "2001:db8:1::/48"))
+    assert not is_endpoint_allowed(endpoint, ())
+    assert not is_endpoint_allowed(endpoint, ("10.0.0.0/8", "2001:db8:1::/48"))
 
 
 @pytest.mark.parametrize(
@@ -61,16 +61,16 @@ def test_local_addresses_need_explicit_token_permission(endpoint: str) -> None:
     ],
 )
 def test_other_addresses_are_allowed_unless_the_token_lists_networks(endpoint: str) -> None:
-    assert is_within(endpoint, ())
-    assert not is_within(endpoint, ("10.1.0.0/16",))
-    assert is_within(endpoint, ("0.0.0.0/0", "::/0"))
+    assert is_endpoint_allowed(endpoint, ())
+    assert not is_endpoint_allowed(endpoint, ("10.1.0.0/16",))
+    assert is_endpoint_allowed(endpoint, ("0.0.0.0/0", "::/0"))
 
 
 def test_token_networks_may_include_local_addresses() -> None:
-    assert is_within("127.0.0.1:80", ("127.0.0.0/8",))
-    assert is_within("[::ffff:127.0.0.1]:80", ("127.0.0.0/8",))
-    assert is_within("unix:/a", ("unix",))
-    assert not is_within("unix:/a", ("0.0.0.0/0", "::/0"))
+    assert is_endpoint_allowed("127.0.0.1:80", ("127.0.0.0/8",))
+    assert is_endpoint_allowed("[::ffff:127.0.0.1]:80", ("127.0.0.0/8",))
+    assert is_endpoint_allowed("unix:/a", ("unix",))
+    assert not is_endpoint_allowed("unix:/a", ("0.0.0.0/0", "::/0"))
 
 
 @pytest.mark.parametrize(
@@ -93,22 +93,24 @@ def test_token_networks_may_include_local_addresses() -> None:
     ],
 )
 def test_admin_endpoints_are_recognized(listening: str, endpoint: str, is_admin: bool) -> None:
-    admins = Admins([listening], ["10.0.0.2"], here=lambda ip: str(ip) == "10.0.0.1")
+    admins = AdminEndpoints([listening], ["10.0.0.2"], is_local=lambda ip: str(ip) == "10.0.0.1")
     assert (endpoint in admins) is is_admin
 
 
 def test_every_resolved_address_of_a_name_is_checked() -> None:
-    row = BackendRow("app", "app.example:80", 1, "active", False, by_file=False, networks=())
+    row = BackendRow("app", "app.example:80", 1, "active", False, from_file=False, networks=())
     good, bad = "10.0.0.1:80", "127.0.0.1:80"
-    assert dialled(row, {}, ()) == ()
-    assert dialled(row, {"app.example:80": (good,)}, ()) == (good,)
-    assert dialled(row, {"app.example:80": (good, bad)}, ()) == (good,)
-    assert dialled(row, {"app.example:80": (bad,)}, ()) == ()
-    entry = BackendEntry("app.example:80", Changed(By(), 1, 1.0), networks=())
-    assert bad in barred(None, entry, {"app.example:80": (bad,)}, ()).why
-    assert dialled(row._replace(networks=None), {"app.example:80": (bad,)}, ()) == (bad,)
-    assert dialled(row._replace(networks=None), {"app.example:80": (bad,)}, [bad]) == ()
-    assert dialled(row._replace(by_file=True), {"app.example:80": (bad,)}, [bad]) == (bad,)
+    assert allowed_endpoints(row, {}, ()) == ()
+    assert allowed_endpoints(row, {"app.example:80": (good,)}, ()) == (good,)
+    assert allowed_endpoints(row, {"app.example:80": (good, bad)}, ()) == (good,)
+    assert allowed_endpoints(row, {"app.example:80": (bad,)}, ()) == ()
+    entry = BackendEntry("app.example:80", ChangeStamp(Actor(), 1, 1.0), networks=())
+    assert bad in denied_endpoints(None, entry, {"app.example:80": (bad,)}, ()).reason
+    assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, ()) == (bad,)
+    assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, [bad]) == ()
+    assert allowed_endpoints(row._replace(from_file=True), {"app.example:80": (bad,)}, [bad]) == (
+        bad,
+    )
 
 
 def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
@@ -122,7 +124,7 @@ def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
     meanwhile: list[Any] = []
     news = Slow(b={"admins": ["10.0.0.2:9000"]})
     config, members = Config(), dict[int, Member]()
-    known = KnownAdmins(lambda: (config, news, members))
+    known = AdminEndpointTracker(lambda: (config, news, members))
 
     assert "10.0.0.2:9000" in known.current
     assert "10.0.0.2:9000" in meanwhile[0]

@@ -17,15 +17,15 @@ import trustme
 
 from cluster.transport.harness import (
     PATIENCE,
-    anybody,
     instances,
-    listening,
+    listening_socket,
+    make_instances,
     open_sockets,
-    some,
     until,
+    unverified_context,
     with_secret,
 )
-from lb.cluster.transport.handshake import Purpose
+from lb.cluster.transport.handshake import ConnectionPurpose
 from lb.cluster.transport.peers import PeerUnreachable
 
 CA = trustme.CA()
@@ -63,7 +63,11 @@ def instant_server(context: ssl.SSLContext, behaviour: str) -> Iterator[tuple[in
             sock.sendall(response.read())
         return client
 
-    with ExitStack() as stack, listening() as listener, pytest.MonkeyPatch.context() as patch:
+    with (
+        ExitStack() as stack,
+        listening_socket() as listener,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         listener.settimeout(PATIENCE)
         patch.setattr(context, "wrap_bio", wrap_bio)
         yield listener.getsockname()[1], started
@@ -94,20 +98,20 @@ async def cancel_at_every_turn(connect: Connect, context: ssl.SSLContext, behavi
 
 @BEHAVIOURS
 async def test_cancelled_peer_connection_is_cleaned_up(behaviour: str) -> None:
-    [a] = some(1, with_secret)
+    [a] = make_instances(1, with_secret)
 
     async def connect(port: int) -> None:
-        await a.peers._dial("b", [("127.0.0.1", port)], Purpose.CALLS)
+        await a.peers._dial("b", [("127.0.0.1", port)], ConnectionPurpose.CALLS)
 
     async with instances(a):
         await cancel_at_every_turn(connect, a.security.contexts.client, behaviour)
-        await until(lambda: not a.peers._all)
+        await until(lambda: not a.peers._connections)
 
 
 @BEHAVIOURS
 async def test_cancelled_aiohttp_request_is_cleaned_up(behaviour: str) -> None:
     """Health checks, etcd, Kubernetes discovery and plugins connect in this way."""
-    context = anybody()
+    context = unverified_context()
 
     async def connect(port: int) -> None:
         async with aiohttp.ClientSession() as session:
@@ -119,7 +123,7 @@ async def test_cancelled_aiohttp_request_is_cleaned_up(behaviour: str) -> None:
 @BEHAVIOURS
 async def test_cancelled_stream_is_cleaned_up(behaviour: str) -> None:
     """Redis and HTTP/2 health checks connect in this way."""
-    context = anybody()
+    context = unverified_context()
 
     async def connect(port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
@@ -145,4 +149,4 @@ async def test_a_refused_connection_keeps_its_reason() -> None:
     with closing(socket.socket()) as sock:
         sock.bind(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError, match="Connection refused"):
-            await asyncio.open_connection(*sock.getsockname(), ssl=anybody())
+            await asyncio.open_connection(*sock.getsockname(), ssl=unverified_context())

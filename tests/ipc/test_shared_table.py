@@ -15,7 +15,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.ipc import shared_table
-from lb.ipc.shared_table import KNOWN_BYTES_MAX, KNOWN_MAX, SharedTable, SharedTables, create
+from lb.ipc.shared_table import (
+    CACHED_KEY_BYTES_MAX,
+    CACHED_KEYS_MAX,
+    SharedTable,
+    SharedTables,
+    create_table_memory,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 ROUNDS = 20_000
@@ -24,7 +30,7 @@ KEYS = 200
 
 @pytest.fixture
 def memory() -> Iterator[int]:
-    descriptor = create(64)
+    descriptor = create_table_memory(64)
     yield descriptor
     os.close(descriptor)
 
@@ -63,17 +69,17 @@ def test_each_memory_has_a_salt_of_its_own() -> None:
     """Keys that collide in one table must reveal nothing about another."""
     places = []
     for _ in range(2):
-        descriptor = create(2**20)
+        descriptor = create_table_memory(2**20)
         table = SharedTables(descriptor).table("a")
         os.close(descriptor)
         table.put(b"k", 1.0)
-        places.append(table._known[b"k"][:2])
+        places.append(table._slot_cache[b"k"][:2])
 
     assert places[0] != places[1]
 
 
 def test_keys_spread_over_the_buckets() -> None:
-    descriptor = create(2**14)
+    descriptor = create_table_memory(2**14)
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
     keys = [b"10.0.%d.%d" % divmod(number, 256) for number in range(2**12)]
@@ -86,7 +92,7 @@ def test_keys_spread_over_the_buckets() -> None:
 
 
 def test_smallest_value_is_evicted() -> None:
-    descriptor = create(8)
+    descriptor = create_table_memory(8)
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
     for number in range(1, 9):
@@ -121,16 +127,16 @@ def test_storing_zero_frees_the_slot(memory: int) -> None:
 
 
 def test_worker_key_cache_is_bounded() -> None:
-    descriptor = create()
+    descriptor = create_table_memory()
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
-    for number in range(KNOWN_MAX + 10):
+    for number in range(CACHED_KEYS_MAX + 10):
         table.put(b"%d" % number, 1.0)
-    long = b"x" * (KNOWN_BYTES_MAX + 1)
+    long = b"x" * (CACHED_KEY_BYTES_MAX + 1)
     table.put(long, 2.0)
 
-    assert len(table._known) <= KNOWN_MAX
-    assert long not in table._known
+    assert len(table._slot_cache) <= CACHED_KEYS_MAX
+    assert long not in table._slot_cache
     assert table.get(long) == 2.0
 
 
@@ -150,7 +156,7 @@ def test_a_memory_of_another_format_is_refused(content: bytes) -> None:
 def test_torn_slot_reads_as_zero(memory: int) -> None:
     table = SharedTables(memory).table("a")
     table.put(b"k", 1.0)
-    _, at, _ = table._known[b"k"]
+    _, at, _ = table._slot_cache[b"k"]
     for half in (slice(at, at + 8), slice(at + 8, at + 16)):
         whole = bytes(table._view[at : at + 16])
         table._view[half] = os.urandom(8)
@@ -166,7 +172,7 @@ def test_torn_slot_reads_as_zero(memory: int) -> None:
     )
 )
 def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, float]]) -> None:
-    descriptor = create(2**16)
+    descriptor = create_table_memory(2**16)
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
     expected: dict[bytes, float] = {}
@@ -178,7 +184,7 @@ def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, floa
 
 
 def test_negative_value_does_not_mark_a_free_slot() -> None:
-    descriptor = create(8)  # One bucket.
+    descriptor = create_table_memory(8)  # One bucket.
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
     keys = [bytes([number]) for number in range(8)]

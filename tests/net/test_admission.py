@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.net.admission import Admission
+from lb.net.admission import AdmissionQueue
 
 
 @pytest.mark.parametrize(
@@ -30,39 +30,39 @@ from lb.net.admission import Admission
     ],
 )
 def test_eviction_order(most: int, come: str, gone: str) -> None:
-    door: Admission[str] = Admission(most)
+    listener: AdmissionQueue[str] = AdmissionQueue(most)
     went = []
     for name in come.split():
-        went.append(door.enter(name, name[0], known=name.endswith("+")) or "-")
+        went.append(listener.admit(name, name[0], known=name.endswith("+")) or "-")
         if name.endswith("!"):
-            door.work(name)
+            listener.mark_busy(name)
     assert " ".join(went) == gone
 
 
 def test_client_that_finished_its_work_gets_no_special_priority() -> None:
-    door: Admission[str] = Admission(2)
+    listener: AdmissionQueue[str] = AdmissionQueue(2)
     for name in ("a1", "a2"):
-        door.enter(name, "a")
-        door.work(name)
-    door.rest("a2")
-    assert door.enter("b1", "b") == "b1"
-    door.rest("a1")
-    assert door.enter("b2", "b", known=True) == "a2"
+        listener.admit(name, "a")
+        listener.mark_busy(name)
+    listener.mark_idle("a2")
+    assert listener.admit("b1", "b") == "b1"
+    listener.mark_idle("a1")
+    assert listener.admit("b2", "b", known=True) == "a2"
 
 
 def test_turns_rotate_across_networks_with_known_ones_first() -> None:
-    door: Admission[str] = Admission(10)
+    listener: AdmissionQueue[str] = AdmissionQueue(10)
     for name in ["a1", "a2", "a3", "b1", "c1+", "b2", "c2+"]:
-        door.enter(name, name[0], known=name.endswith("+"))
-    called = [door.call() for _ in range(8)]
+        listener.admit(name, name[0], known=name.endswith("+"))
+    called = [listener.dequeue() for _ in range(8)]
     assert called == ["c1+", "c2+", "a1", "b1", "a2", "b2", "a3", None]
-    assert len(door) == 0
+    assert len(listener) == 0
 
 
 def test_lone_client_survives_a_flood() -> None:
-    door: Admission[str] = Admission(8)
-    door.enter("alone", "b")
-    gone = {door.enter(f"a{number}", "a") for number in range(1000)}
+    listener: AdmissionQueue[str] = AdmissionQueue(8)
+    listener.admit("alone", "b")
+    gone = {listener.admit(f"a{number}", "a") for number in range(1000)}
     assert "alone" not in gone
 
 
@@ -80,31 +80,31 @@ STEPS = st.lists(
 def test_evicted_client_is_from_a_network_with_the_most_slots(
     steps: list[tuple[str, int, bool]],
 ) -> None:
-    door: Admission[int] = Admission(6)
+    listener: AdmissionQueue[int] = AdmissionQueue(6)
     idle: dict[int, bool] = {}  # Maps each idle client to whether it is known.
     busy: set[int] = set()
     for act, guest, known in steps:
         if act == "enter" and guest not in {*idle, *busy}:
             idle[guest] = known
-            gone = door.enter(guest, str(guest % 5), known=known)
+            gone = listener.admit(guest, str(guest % 5), known=known)
             if gone is not None:
                 least = min(idle.values())
                 share = Counter(each % 5 for each in idle if idle[each] == least)
                 assert idle.pop(gone) == least
                 assert share[gone % 5] == max(share.values())
         elif act == "leave":
-            door.leave(guest)
+            listener.remove(guest)
             idle.pop(guest, None)
             busy.discard(guest)
         elif act == "work" and guest in idle:
-            door.work(guest)
+            listener.mark_busy(guest)
             busy.add(guest)
             del idle[guest]
         elif act == "rest" and guest in busy:
-            door.rest(guest)
+            listener.mark_idle(guest)
             busy.remove(guest)
             idle[guest] = True
         elif act == "call":
-            best, called = max(idle.values(), default=None), door.call()
+            best, called = max(idle.values(), default=None), listener.dequeue()
             assert (None if called is None else idle.pop(called)) is best
-        assert len(door) == len(idle) + len(busy) <= 6
+        assert len(listener) == len(idle) + len(busy) <= 6

@@ -14,14 +14,14 @@ from lb.net.proxy_protocol import (
     V1_BYTES_MAX,
     V2_BYTES_MAX,
     V2_SIGNATURE,
-    Ends,
+    ProxyAddresses,
     ProxyHeaderError,
-    read_proxy_header,
-    write_proxy_header,
+    encode_proxy_header,
+    parse_proxy_header,
 )
 
 V1 = b"PROXY TCP4 192.0.2.1 198.51.100.1 56324 443\r\n"
-ENDS = Ends(("192.0.2.1", 56324), ("198.51.100.1", 443))
+ENDS = ProxyAddresses(("192.0.2.1", 56324), ("198.51.100.1", 443))
 # The TLV as HAProxy writes it: TLS in use, no certificate to verify, and a nested version.
 TLS_ENDED = b"\x20\x00\x0f\x01\x00\x00\x00\x00\x21\x00\x07TLSv1.3"
 
@@ -37,15 +37,15 @@ def v2(kind: int = 0x21, family: int = 0x11, body: bytes | None = None) -> bytes
     [
         (V1, ENDS),
         (b"PROXY TCP4 192.0.2.1 198.51.100.1 0 65535\r\n",
-         Ends(("192.0.2.1", 0), ("198.51.100.1", 65535))),
+         ProxyAddresses(("192.0.2.1", 0), ("198.51.100.1", 65535))),
         (b"PROXY TCP6 2001:db8::1 2001:DB8:0::2 1 2\r\n",
-         Ends(("2001:db8::1", 1), ("2001:db8::2", 2))),
-        (b"PROXY TCP6 ::ffff:192.0.2.1 ::1 1 2\r\n", Ends(("192.0.2.1", 1), ("::1", 2))),
+         ProxyAddresses(("2001:db8::1", 1), ("2001:db8::2", 2))),
+        (b"PROXY TCP6 ::ffff:192.0.2.1 ::1 1 2\r\n", ProxyAddresses(("192.0.2.1", 1), ("::1", 2))),
         (b"PROXY UNKNOWN\r\n", None),
         (b"PROXY UNKNOWN ffff::1 what ever 1 2\r\n", None),
         (v2(), ENDS),
         (v2(family=0x21, body=bytes(15) + b"\1" + bytes(15) + b"\2" + struct.pack("!HH", 1, 2)),
-         Ends(("::1", 1), ("::2", 2))),
+         ProxyAddresses(("::1", 1), ("::2", 2))),
         (v2(body=v2()[16:] + b"\x04\x00\x02ab" + b"\x20\x00\x00"), ENDS),  # with extra TLVs
         (v2(body=v2()[16:] + TLS_ENDED), replace(ENDS, tls=True)),
         # the client did not use TLS
@@ -57,13 +57,13 @@ def v2(kind: int = 0x21, family: int = 0x11, body: bytes | None = None) -> bytes
         (LOCAL, None),
     ],
 )  # fmt: skip
-def test_header_is_parsed_however_it_is_split(header: bytes, ends: Ends | None) -> None:
+def test_header_is_parsed_however_it_is_split(header: bytes, ends: ProxyAddresses | None) -> None:
     for size in range(len(header)):
-        assert read_proxy_header(header[:size]) is None, header[:size]
+        assert parse_proxy_header(header[:size]) is None, header[:size]
     for rest in (b"", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n"):
-        found = read_proxy_header(header + rest)
+        found = parse_proxy_header(header + rest)
         assert found is not None
-        assert (found.ends, found.size) == (ends, len(header))
+        assert (found.addresses, found.size) == (ends, len(header))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_header_is_parsed_however_it_is_split(header: bytes, ends: Ends | None) 
 )
 def test_invalid_header_is_rejected(octets: bytes) -> None:
     with pytest.raises(ProxyHeaderError):
-        read_proxy_header(octets + b" " * 120)
+        parse_proxy_header(octets + b" " * 120)
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
@@ -113,25 +113,25 @@ def test_invalid_header_is_rejected(octets: bytes) -> None:
 def test_written_header_round_trips(
     version: str, source: object, target: object, ports: tuple[int, int]
 ) -> None:
-    ends = Ends((str(source), ports[0]), (str(target), ports[1]))
-    header = write_proxy_header(version, ends)
-    found = read_proxy_header(header + b"rest")
+    ends = ProxyAddresses((str(source), ports[0]), (str(target), ports[1]))
+    header = encode_proxy_header(version, ends)
+    found = parse_proxy_header(header + b"rest")
     assert found is not None
-    assert (found.ends, found.size) == (ends, len(header))
+    assert (found.addresses, found.size) == (ends, len(header))
     assert version == "v2" or len(header) <= V1_BYTES_MAX
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
 def test_local_header_has_no_addresses(version: str) -> None:
-    found = read_proxy_header(write_proxy_header(version, None))
+    found = parse_proxy_header(encode_proxy_header(version, None))
     assert found is not None
-    assert found.ends is None
+    assert found.addresses is None
 
 
 @given(st.binary(max_size=64), st.sampled_from([b"", V1[:20], V2_SIGNATURE, v2()[:20]]))
 def test_arbitrary_bytes_are_parsed_or_rejected(octets: bytes, before: bytes) -> None:
     try:
-        found = read_proxy_header(before + octets)
+        found = parse_proxy_header(before + octets)
     except ProxyHeaderError:
         return
     assert found is None or 0 < found.size <= len(before + octets)

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from lb.cli.admin_client import tls_context
-from lb.net.tls import client_context, load_pair
+from lb.cli.admin_client import make_tls_context
+from lb.net.tls import client_context, load_cert_and_key
 
 NOW = datetime.datetime.now(datetime.UTC)
 DAY = datetime.timedelta(days=1)
@@ -69,7 +69,7 @@ def strict(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def shake_hands(client: ssl.SSLContext, pair: bytes) -> None:
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(server, pair)
+    load_cert_and_key(server, pair)
     one, other = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = [
         client.wrap_bio(one, other, server_hostname="a.example"),
@@ -86,12 +86,12 @@ def shake_hands(client: ssl.SSLContext, pair: bytes) -> None:
 
 def by_file(authority: bytes, folder: Path) -> ssl.SSLContext:
     (folder / "ca.pem").write_bytes(authority)
-    return tls_context("", str(folder / "ca.pem"))
+    return make_tls_context("", str(folder / "ca.pem"))
 
 
 @pytest.mark.usefixtures("strict")
 @pytest.mark.parametrize(
-    "context", [by_file, lambda authority, _: client_context(authorities=authority)]
+    "context", [by_file, lambda authority, _: client_context(ca_certs=authority)]
 )
 def test_home_made_ca_is_trusted(
     context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path

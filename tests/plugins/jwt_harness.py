@@ -23,23 +23,24 @@ jwt = importlib.import_module("jwt")
 SECRET = "s" * 64
 
 
-class From(int):
+class RelativeTime(int):
     """A time in seconds relative to the token's creation."""
 
 
-SOON = From(600)
+SOON = RelativeTime(600)
 
 
-def dated(claims: dict[str, Any] | None) -> dict[str, Any]:
+def resolve_times(claims: dict[str, Any] | None) -> dict[str, Any]:
     now = int(datetime.now(UTC).timestamp())
     whole = {"exp": SOON, "sub": "alice", **(claims or {})}
     return {
-        name: now + value if isinstance(value, From) else value for name, value in whole.items()
+        name: now + value if isinstance(value, RelativeTime) else value
+        for name, value in whole.items()
     }
 
 
 @cache
-def private(kind: str) -> Any:
+def private_key(kind: str) -> Any:
     match kind:
         case "RSA":
             return rsa.generate_private_key(65537, 2048)
@@ -48,10 +49,10 @@ def private(kind: str) -> Any:
         case "Ed25519":
             return ed25519.Ed25519PrivateKey.generate()
         case _:
-            return on_curve(kind.removesuffix("'"))
+            return ec_key(kind.removesuffix("'"))
 
 
-def on_curve(name: str) -> ec.EllipticCurvePrivateKey:
+def ec_key(name: str) -> ec.EllipticCurvePrivateKey:
     curves: dict[str, Callable[[], ec.EllipticCurve]] = {
         "P-256": ec.SECP256R1, "P-384": ec.SECP384R1, "P-521": ec.SECP521R1,
         "secp256k1": ec.SECP256K1,
@@ -60,7 +61,7 @@ def on_curve(name: str) -> ec.EllipticCurvePrivateKey:
 
 
 def pem(kind: str) -> str:
-    public = private(kind).public_key()
+    public = private_key(kind).public_key()
     written = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     return str(written.decode())
 
@@ -68,7 +69,7 @@ def pem(kind: str) -> str:
 def jwk(kind: str, kid: str | None, **more: Any) -> dict[str, Any]:
     family = {"RSA": "RS256", "short RSA": "RS256", "Ed25519": "EdDSA"}.get(kind, "ES256")
     algorithm = jwt.get_algorithm_by_name(family)
-    written = json.loads(algorithm.to_jwk(private(kind).public_key()))
+    written = json.loads(algorithm.to_jwk(private_key(kind).public_key()))
     written.pop("key_ops", None)
     return {**written, **({} if kid is None else {"kid": kid}), **more}
 
@@ -79,16 +80,16 @@ def token(
     algorithm: str = "RS256",
     **head: Any,
 ) -> str:
-    return str(jwt.encode(dated(claims), private(kind), algorithm, headers=head))
+    return str(jwt.encode(resolve_times(claims), private_key(kind), algorithm, headers=head))
 
 
 def secret_token(claims: dict[str, Any] | None = None, **how: Any) -> str:
     # Sign the claims without validating them, as a faulty issuer might.
-    written = json.dumps(dated(claims)).encode()
+    written = json.dumps(resolve_times(claims)).encode()
     return str(jwt.PyJWS().encode(written, SECRET, **{"algorithm": "HS256", **how}))
 
 
-def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
+def make_plugin(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
     if not {"secret", "key_file", "jwks_file", "jwks_url"} & set(config):
         config["secret"] = SECRET
     if "secret" in config:
@@ -105,7 +106,7 @@ def status(plugin: Plugin[Any], bearer: str) -> int:
     return ask(plugin, bearer).got.status
 
 
-def why(plugin: Plugin[Any], bearer: str) -> str:
+def rejection_reason(plugin: Plugin[Any], bearer: str) -> str:
     outcome = ask(plugin, bearer)
     assert outcome.got.status == 401
     said = outcome.got.headers.get("WWW-Authenticate") or ""
@@ -113,10 +114,10 @@ def why(plugin: Plugin[Any], bearer: str) -> str:
     return said.rpartition('error_description="')[2].rstrip('"')
 
 
-def part(value: bytes) -> str:
+def encode_segment(value: bytes) -> str:
     return base64.urlsafe_b64encode(value).rstrip(b"=").decode()
 
 
-def unsigned(head: dict[str, Any], signature: bytes = b"") -> str:
-    payload = json.dumps(dated({"sub": "admin"})).encode()
-    return f"{part(json.dumps(head).encode())}.{part(payload)}.{part(signature)}"
+def unsigned_token(head: dict[str, Any], signature: bytes = b"") -> str:
+    payload = json.dumps(resolve_times({"sub": "admin"})).encode()
+    return ".".join(map(encode_segment, (json.dumps(head).encode(), payload, signature)))

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 
 from lb.cli.root import lb
 
-FOLDER = Path(__file__).parents[2] / "plugins"
+PLUGIN_DIR = Path(__file__).parents[2] / "plugins"
 HASH = "$2b$04$SN0izNPKYBm.w1ANKU/gtOCxF.wHhjOIKNLdcdspW8IdyLAGJ7LDm"  # The bcrypt hash of `x`.
-NOBODY = 'url = "http://127.0.0.1:1/"'
+CLOSED_URL = 'url = "http://127.0.0.1:1/"'
 RAISES = """
 from lb.plugin import Plugin
 
@@ -31,12 +31,12 @@ class Raises(Plugin[None]):
         ("compress", ""),
         ("cors", 'origins = "https://a.example"'),
         ("fault", 'abort = "50%"\ndelay_share = "50%"\ndelay = "1ms"'),
-        ("forward_auth", NOBODY),
+        ("forward_auth", CLOSED_URL),
         ("headers", 'response = { set = { x-a = "{id} {backend}" } }'),
         ("ip_filter", 'deny = "10.0.0.0/8"'),
         ("jwt", 'algorithms = "RS256"\njwks_url = "http://127.0.0.1:1/"'),
         ("maintenance", ""),
-        ("mirror", NOBODY),
+        ("mirror", CLOSED_URL),
         ("rate_limit", 'rate = "10/s"'),
         ("redirect", "https = true"),
         ("request_id", 'accept = true\nformat = "uuid"'),
@@ -45,7 +45,7 @@ class Raises(Plugin[None]):
     ],
 )
 def test_bundled_plugins_pass_the_check(name: str, settings: str) -> None:
-    command = ["plugin", "check", str(FOLDER / f"{name}.py"), "--settings", settings]
+    command = ["plugin", "check", str(PLUGIN_DIR / f"{name}.py"), "--settings", settings]
 
     done = CliRunner().invoke(lb, command)
 

@@ -372,9 +372,9 @@ def test_lookup_caches_are_bounded() -> None:
         got(f"gzip, x{number}", f"200 OK\nContent-Type: text/{number}", plugin=plugin)
     got("gzip, " + "x" * 1000, plugin=plugin)
 
-    assert len(plugin._liked) <= most
-    assert len(plugin._worth) <= most
-    assert max(map(len, plugin._liked)) < 300
+    assert len(plugin._coding_cache) <= most
+    assert len(plugin._type_cache) <= most
+    assert max(map(len, plugin._coding_cache)) < 300
 
 
 # --- Settings ---------------------------------------------------------------------------------

@@ -17,12 +17,12 @@ from aiohttp import web
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_harness import Handler, never, odd, serving, stopped
+from plugins.web_harness import Handler, never_respond, respond_invalid, serving, stop_plugin
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "forward_auth.py"
 
 
-class Judge:
+class AuthServer:
     """A fake auth service that returns a preset response and records requests."""
 
     def __init__(self, status: int = 200, headers: Any = (), body: bytes = b"") -> None:
@@ -51,21 +51,21 @@ async def asking(
     async with serving(handler) as url:
         plugin = make(PLUGIN, {"url": f"{url}/verify?rd=1", **config}, bench or FakeContext())
         yield plugin
-        stopped(plugin)
+        stop_plugin(plugin)
 
 
-async def asked_once(judge: Judge, request: str = "GET /", **how: Any) -> Outcome:
+async def asked_once(auth_server: AuthServer, request: str = "GET /", **how: Any) -> Outcome:
     """Send one request through the plugin; `how` may include config and context."""
     given = {key: how.pop(key) for key in ("body", "client", "scheme") if key in how}
-    async with asking(judge.answer, **how) as plugin:
+    async with asking(auth_server.answer, **how) as plugin:
         return await call_async(plugin, request, **given)
 
 
 async def test_auth_service_receives_the_request_without_its_body() -> None:
-    judge = Judge()
+    auth_server = AuthServer()
 
     outcome = await asked_once(
-        judge,
+        auth_server,
         "POST /a%20b?c=d\nHost: shop.example\nAuthorization: Bearer x\nCookie: a=b\nCookie: c=d\n"
         "X-Other: 1\nAccept-Encoding: gzip",
         body=b"secret",
@@ -76,7 +76,7 @@ async def test_auth_service_receives_the_request_without_its_body() -> None:
     assert outcome.reply is None
     assert outcome.sent is not None
     assert outcome.sent.body == b"secret"
-    (shown,) = judge.asked
+    (shown,) = auth_server.asked
     assert (shown.method, shown.path_qs) == ("GET", "/verify?rd=1")
     assert {
         name: shown.headers.getall(name)
@@ -93,19 +93,19 @@ async def test_auth_service_receives_the_request_without_its_body() -> None:
         "Cookie": ["a=b", "c=d"],
     }
     assert not {"Accept-Encoding", "User-Agent", "X-Other", "Content-Type"} & set(shown.headers)
-    assert judge.bodies == [b""]
+    assert auth_server.bodies == [b""]
 
 
 @pytest.mark.parametrize(
     ("method", "expected"), [("GET", "GET"), ("HEAD", "HEAD"), ("POST", "POST"), ("same", "PUT")]
 )
 async def test_method_of_the_auth_request(method: str, expected: str) -> None:
-    judge = Judge()
-    outcome = await asked_once(judge, "PUT /", body=b"x", method=method)
+    auth_server = AuthServer()
+    outcome = await asked_once(auth_server, "PUT /", body=b"x", method=method)
 
     assert outcome.reply is None
-    assert judge.asked[0].method == expected
-    assert judge.bodies == [b""]
+    assert auth_server.asked[0].method == expected
+    assert auth_server.bodies == [b""]
 
 
 @pytest.mark.parametrize(
@@ -118,26 +118,28 @@ async def test_method_of_the_auth_request(method: str, expected: str) -> None:
     ],
 )
 async def test_forwarded_host_and_method_are_normalized(host: str, shown: str) -> None:
-    judge = Judge()
+    auth_server = AuthServer()
 
-    await asked_once(judge, f"delete /\nHost: {host}", scheme="http")
+    await asked_once(auth_server, f"delete /\nHost: {host}", scheme="http")
 
-    asked = judge.asked[0].headers
+    asked = auth_server.asked[0].headers
     assert (asked["X-Forwarded-Host"], asked["X-Forwarded-Method"]) == (shown, "DELETE")
 
 
 async def test_non_ascii_bytes_are_passed_unchanged() -> None:
-    judge = Judge()
-    await asked_once(judge, "GET /\nCookie: a=" + "Zoë".encode().decode("latin-1"))
+    auth_server = AuthServer()
+    await asked_once(auth_server, "GET /\nCookie: a=" + "Zoë".encode().decode("latin-1"))
 
-    assert judge.asked[0].headers["Cookie"] == "a=Zoë"
+    assert auth_server.asked[0].headers["Cookie"] == "a=Zoë"
 
 
 async def test_auth_response_headers_replace_client_headers() -> None:
-    judge = Judge(202, [("X-User", "alice"), ("x-group", "a"), ("X-Group", "b"), ("X-No", "1")])
+    auth_server = AuthServer(
+        202, [("X-User", "alice"), ("x-group", "a"), ("X-Group", "b"), ("X-No", "1")]
+    )
 
     outcome = await asked_once(
-        judge,
+        auth_server,
         "GET /\nX-User: admin\nX-Group: admin\nX-Level: 9",
         backend_headers=["x-user", "x-group", "x-level"],
     )
@@ -161,9 +163,9 @@ async def test_denial_is_returned_to_the_client(status: int) -> None:
         ("Server", "other"),
         ("Alt-Svc", 'h3=":9443"; ma=2592000'),
     ]
-    judge = Judge(status, fields, b"who are you?")
+    auth_server = AuthServer(status, fields, b"who are you?")
 
-    outcome = await asked_once(judge)
+    outcome = await asked_once(auth_server)
 
     got = outcome.got
     assert (got.status, got.body) == (status, b"who are you?")
@@ -178,21 +180,21 @@ async def test_denial_is_returned_to_the_client(status: int) -> None:
         "Content-Length",
     }
     assert outcome.sent is None
-    assert len(judge.asked) == 1, "where it leads is for the client to see"
+    assert len(auth_server.asked) == 1, "where it leads is for the client to see"
     assert outcome.reply is not None
     assert outcome.reply.outcome == ("denied" if status >= 400 else "ok")
 
 
 async def test_compressed_denial_is_passed_unchanged() -> None:
-    judge = Judge(403, [("Content-Encoding", "gzip")], gzip.compress(b"no"))
+    auth_server = AuthServer(403, [("Content-Encoding", "gzip")], gzip.compress(b"no"))
 
-    got = (await asked_once(judge)).got
+    got = (await asked_once(auth_server)).got
     assert got.headers.get("Content-Encoding") == "gzip"
     assert gzip.decompress(got.body) == b"no"
 
 
 async def test_auth_response_without_a_body_is_returned() -> None:
-    assert (await asked_once(Judge(304))).got.status == 304
+    assert (await asked_once(AuthServer(304))).got.status == 304
 
 
 # --- Auth service failures --------------------------------------------------------------------
@@ -208,7 +210,7 @@ async def cut(request: web.Request) -> web.StreamResponse:
     return web.Response()
 
 
-@pytest.mark.parametrize("handler", [never, huge, cut, odd])
+@pytest.mark.parametrize("handler", [never_respond, huge, cut, respond_invalid])
 @pytest.mark.parametrize("on_failure", ["closed", "open"])
 async def test_auth_service_failure_returns_503(
     handler: Handler, on_failure: str, caplog: pytest.LogCaptureFixture
@@ -233,10 +235,10 @@ async def test_auth_service_failure_returns_503(
 async def test_two_auth_requests_share_the_hook_timeout(
     on_failure: str, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    judge = Judge()
+    auth_server = AuthServer()
 
     async def once(request: web.Request) -> web.StreamResponse:
-        return await (never(request) if judge.asked else judge.answer(request))
+        return await (never_respond(request) if auth_server.asked else auth_server.answer(request))
 
     async with asking(once, timeout="25s", on_failure=on_failure) as plugin:
         monkeypatch.setattr(sys.modules[type(plugin).__module__], "TIMEOUT_MAX_S", 0.5)
@@ -250,17 +252,17 @@ async def test_unreachable_auth_service_returns_503() -> None:
         port = held.getsockname()[1]
         plugin = make(PLUGIN, {"url": f"http://127.0.0.1:{port}/"}, FakeContext())
         assert (await call_async(plugin)).got.status == 503
-        stopped(plugin)
+        stop_plugin(plugin)
 
 
 async def test_requests_over_the_concurrency_limit_return_503() -> None:
     gate, there = asyncio.Event(), asyncio.Event()
-    judge = Judge()
+    auth_server = AuthServer()
 
     async def slowly(request: web.Request) -> web.StreamResponse:
         there.set()
         await gate.wait()
-        return await judge.answer(request)
+        return await auth_server.answer(request)
 
     async with asking(slowly, max_concurrent=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
@@ -273,13 +275,13 @@ async def test_requests_over_the_concurrency_limit_return_503() -> None:
 
 async def test_cancelled_request_frees_its_slot() -> None:
     there = asyncio.Event()
-    judge = Judge()
+    auth_server = AuthServer()
 
     async def slowly_once(request: web.Request) -> web.StreamResponse:
         if not there.is_set():
             there.set()
             await asyncio.Event().wait()
-        return await judge.answer(request)
+        return await auth_server.answer(request)
 
     async with asking(slowly_once, max_concurrent=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
@@ -293,13 +295,13 @@ async def test_cancelled_request_frees_its_slot() -> None:
 
 
 async def test_connections_are_reused_and_cookies_are_not_stored() -> None:
-    judge = Judge(200, [("Set-Cookie", "session=alice")])
-    async with asking(judge.answer) as plugin:
+    auth_server = AuthServer(200, [("Set-Cookie", "session=alice")])
+    async with asking(auth_server.answer) as plugin:
         for _ in range(5):
             await call_async(plugin)
 
-    assert len(judge.peers) == 1
-    assert [request.headers.get("Cookie") for request in judge.asked] == [None] * 5
+    assert len(auth_server.peers) == 1
+    assert [request.headers.get("Cookie") for request in auth_server.asked] == [None] * 5
 
 
 def test_unused_plugin_stops_cleanly() -> None:
@@ -335,9 +337,9 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
 
 
 async def test_duplicate_credentials_return_400() -> None:
-    judge = Judge()
+    auth_server = AuthServer()
     outcome = await asked_once(
-        judge, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg=="
+        auth_server, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg=="
     )
     assert outcome.got.status == 400
-    assert judge.asked == []
+    assert auth_server.asked == []

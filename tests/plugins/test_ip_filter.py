@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.plugin.loader import load
+from lb.plugin.loader import load_source
 from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
@@ -74,22 +74,22 @@ NETWORKS = st.builds(
 def test_longest_prefix_wins(
     rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool
 ) -> None:
-    module: Any = load("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
+    module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     address = IPv4Address(first << 24)
     holding = [(net.prefixlen, not allowed) for net, allowed in rules if address in net]
     expected = not max(holding)[1] if holding else otherwise
 
     spans = [module.span_of(str(net), allowed) for net, allowed in rules]
-    starts, verdicts = module.stretches(spans, otherwise=otherwise)
+    starts, statuses = module.flatten_spans(spans, otherwise=otherwise)
     assert starts == sorted(set(starts))
-    found = verdicts[sum(start <= int(address) for start in starts) - 1]
+    found = statuses[sum(start <= int(address) for start in starts) - 1]
 
     assert found is expected
 
 
 @given(st.ip_addresses())
 def test_addresses_convert_to_integers(address: IPv4Address | IPv6Address) -> None:
-    module: Any = load("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
+    module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     mapped = getattr(address, "ipv4_mapped", None)
     if address.version == 4:
         assert module.number_of(str(address)) == int(address)

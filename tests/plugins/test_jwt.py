@@ -18,19 +18,19 @@ from lb.testing import FakeContext, call, make
 from plugins.jwt_harness import (
     PLUGIN,
     SECRET,
-    From,
+    RelativeTime,
     ask,
-    dated,
+    encode_segment,
     jwk,
     jwt,
-    made,
-    part,
+    make_plugin,
     pem,
+    rejection_reason,
+    resolve_times,
     secret_token,
     status,
     token,
-    unsigned,
-    why,
+    unsigned_token,
 )
 
 # --- Token validation -------------------------------------------------------------------------
@@ -51,7 +51,7 @@ def test_public_key_algorithms_are_verified(
     content = {"key_file": pem(kind), "jwks_file": json.dumps({"keys": [jwk(kind, "1")]})}
     file.write_text(content[source])
     config: dict[str, Any] = {source: str(file), "algorithms": [algorithm]}
-    plugin = made(**config)
+    plugin = make_plugin(**config)
 
     assert status(plugin, token(None, kind, algorithm, kid="1")) == 200
     other = "RSA" if kind != "RSA" else "P-256"
@@ -60,42 +60,45 @@ def test_public_key_algorithms_are_verified(
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512"])
 def test_hmac_algorithms_are_verified(algorithm: str) -> None:
-    plugin = made(algorithms=[algorithm])
+    plugin = make_plugin(algorithms=[algorithm])
 
     assert status(plugin, secret_token(algorithm=algorithm)) == 200
-    wrong = jwt.encode(dated({}), "t" * 64, algorithm)
-    assert why(plugin, wrong) == "the signature is invalid"
+    wrong = jwt.encode(resolve_times({}), "t" * 64, algorithm)
+    assert rejection_reason(plugin, wrong) == "the signature is invalid"
 
 
 @pytest.mark.parametrize("word", ["none", "None", "NONE", "", "HS256", "RS384", 5, ["RS256"], None])
 def test_a_token_does_not_choose_its_algorithm(word: object, tmp_path: Path) -> None:
     file = tmp_path / "key.pem"
     file.write_text(pem("RSA"))
-    plugin = made(key_file=str(file))
+    plugin = make_plugin(key_file=str(file))
 
     for signature in (b"", b"x" * 32):
-        assert status(plugin, unsigned({"alg": word, "typ": "JWT"}, signature)) == 401
+        assert status(plugin, unsigned_token({"alg": word, "typ": "JWT"}, signature)) == 401
 
 
 def test_public_key_is_not_accepted_as_an_hmac_key(tmp_path: Path) -> None:
     """Algorithm confusion: the token is signed with HMAC, using the public key's PEM as the key."""
     file = tmp_path / "key.pem"
     file.write_text(pem("RSA"))
-    forged = unsigned({"alg": "HS256", "typ": "JWT"}).rstrip(".")
+    forged = unsigned_token({"alg": "HS256", "typ": "JWT"}).rstrip(".")
     mac = hmac.digest(pem("RSA").encode(), forged.encode(), hashlib.sha256)
-    forged += "." + part(mac)
+    forged += "." + encode_segment(mac)
 
-    assert why(made(key_file=str(file)), forged) == "the signature algorithm is not allowed"
+    assert (
+        rejection_reason(make_plugin(key_file=str(file)), forged)
+        == "the signature algorithm is not allowed"
+    )
 
 
 @pytest.mark.parametrize(
     ("config", "claims", "expected"),
     [
-        ({}, {"exp": From(-60)}, "the token has expired"),
-        ({"leeway": "60s"}, {"exp": From(-30)}, None),
-        ({"leeway": "0s"}, {"exp": From(-5)}, "the token has expired"),
-        ({}, {"nbf": From(600)}, "the token is not valid yet"),
-        ({}, {"iat": From(600)}, "the token is not valid yet"),
+        ({}, {"exp": RelativeTime(-60)}, "the token has expired"),
+        ({"leeway": "60s"}, {"exp": RelativeTime(-30)}, None),
+        ({"leeway": "0s"}, {"exp": RelativeTime(-5)}, "the token has expired"),
+        ({}, {"nbf": RelativeTime(600)}, "the token is not valid yet"),
+        ({}, {"iat": RelativeTime(600)}, "the token is not valid yet"),
         ({}, {"exp": "soon"}, "the token is malformed"),
         ({"require": ["exp", "tenant"]}, {}, "a required claim is missing"),
         ({"require": ["exp", "tenant"]}, {"tenant": "t"}, None),
@@ -117,36 +120,36 @@ def test_public_key_is_not_accepted_as_an_hmac_key(tmp_path: Path) -> None:
 def test_claims_are_validated(
     config: dict[str, Any], claims: dict[str, Any], expected: str | None
 ) -> None:
-    plugin = made(**config)
+    plugin = make_plugin(**config)
 
     if expected is None:
         assert status(plugin, secret_token(claims)) == 200
     else:
-        assert why(plugin, secret_token(claims)) == expected
+        assert rejection_reason(plugin, secret_token(claims)) == expected
 
 
 def test_token_without_expiry_is_refused_unless_allowed() -> None:
     endless = jwt.encode({"sub": "alice"}, SECRET, "HS256")
 
-    assert why(made(), endless) == "a required claim is missing"
-    assert status(made(require=[]), endless) == 200
+    assert rejection_reason(make_plugin(), endless) == "a required claim is missing"
+    assert status(make_plugin(require=[]), endless) == 200
 
 
 @pytest.mark.parametrize(
     "odd",
     [
         "", ".", "..", "a.b", "a.b.c", "a.b.c.d", "x" * 10_000, "ä.ö.ü",
-        unsigned({"alg": "HS256", "crit": ["x"]}, b"s"),
-        unsigned({"alg": "HS256", "b64": False}, b"s"),
-        unsigned({"alg": "HS256", "kid": ["x"]}, b"s"),
-        f"{part(b'[' * 5000)}.e30.c2ln",
-        f"{part(b'9' * 5000)}.e30.c2ln",
-        f"{part(b'7')}.e30.c2ln",
+        unsigned_token({"alg": "HS256", "crit": ["x"]}, b"s"),
+        unsigned_token({"alg": "HS256", "b64": False}, b"s"),
+        unsigned_token({"alg": "HS256", "kid": ["x"]}, b"s"),
+        f"{encode_segment(b'[' * 5000)}.e30.c2ln",
+        f"{encode_segment(b'9' * 5000)}.e30.c2ln",
+        f"{encode_segment(b'7')}.e30.c2ln",
     ],
     ids=range(14),
 )  # fmt: skip
 def test_malformed_token_is_refused_without_raising(odd: str) -> None:
-    assert why(made(), odd) in (
+    assert rejection_reason(make_plugin(), odd) in (
         "the token is not a JWT",
         "the token is malformed",
         "the signature is invalid",
@@ -160,14 +163,14 @@ def test_tampered_token_is_refused(data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(good) - 2).filter(lambda at: good[at + 1] != "."))
     letter = data.draw(st.sampled_from("abcXYZ019-_").filter(lambda letter: letter != good[at]))
 
-    assert status(made(), good[:at] + letter + good[at + 1 :]) == 401
+    assert status(make_plugin(), good[:at] + letter + good[at + 1 :]) == 401
 
 
 # --- Token location and forwarding ------------------------------------------------------------
 
 
 def test_missing_token_returns_a_challenge() -> None:
-    outcome = call(made(realm="a pi"))
+    outcome = call(make_plugin(realm="a pi"))
 
     assert outcome.got.status == 401
     assert outcome.got.headers.get("WWW-Authenticate") == 'Bearer realm="a pi"'
@@ -192,7 +195,7 @@ def test_missing_token_returns_a_challenge() -> None:
 def test_token_is_read_from_the_configured_location(
     config: dict[str, Any], head: str, expected: int
 ) -> None:
-    plugin = made(**config)
+    plugin = make_plugin(**config)
     request = "GET /\n" + head.replace("{}", secret_token())
 
     assert [call(plugin, request).got.status for _ in range(2)] == [expected, expected]
@@ -207,7 +210,7 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
         "who": "x-who",
         "not": "x-not",
     }
-    plugin = made(claims=names)
+    plugin = make_plugin(claims=names)
     good = secret_token(
         {"admin": True, "roles": ["a", "b"], "level": 3, "who": {"ä": 1}, "sub": "Zoë"}
     )
@@ -227,14 +230,16 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
 
 @pytest.mark.parametrize("value", ["a\r\nx-admin: 1", "a\0", "x" * 5000, "\x7f"])
 def test_token_with_a_claim_invalid_in_a_header_is_refused(value: str) -> None:
-    assert why(made(claims={"sub": "x-user"}), secret_token({"sub": value})) == (
+    assert rejection_reason(
+        make_plugin(claims={"sub": "x-user"}), secret_token({"sub": value})
+    ) == (
         "a token claim cannot be passed to the backend in a header: its value is too long or has a "
         "forbidden character"
     )
 
 
 def test_list_claim_containing_commas_is_passed_as_json() -> None:
-    sent = ask(made(claims={"roles": "x-roles"}), secret_token({"roles": ["a,b", "c"]})).sent
+    sent = ask(make_plugin(claims={"roles": "x-roles"}), secret_token({"roles": ["a,b", "c"]})).sent
 
     assert sent is not None
     assert sent.headers.get("x-roles") == '["a,b","c"]'
@@ -242,7 +247,7 @@ def test_list_claim_containing_commas_is_passed_as_json() -> None:
 
 @pytest.mark.parametrize("strip", [True, False])
 def test_token_is_forwarded_unless_stripped(strip: bool) -> None:
-    sent = ask(made(strip=strip), secret_token()).sent
+    sent = ask(make_plugin(strip=strip), secret_token()).sent
 
     assert sent is not None
     assert ("authorization" in sent.headers) is not strip
@@ -250,8 +255,8 @@ def test_token_is_forwarded_unless_stripped(strip: bool) -> None:
 
 def test_valid_token_is_cached_until_it_expires() -> None:
     bench = FakeContext()
-    plugin = made(bench)
-    good = secret_token({"exp": From(600)})
+    plugin = make_plugin(bench)
+    good = secret_token({"exp": RelativeTime(600)})
     for _ in range(3):
         assert status(plugin, good) == 200
     assert bench.counts["verified"] == 1
@@ -267,9 +272,9 @@ def test_valid_token_is_cached_until_it_expires() -> None:
 
 def test_invalid_token_is_not_cached() -> None:
     bench = FakeContext()
-    plugin = made(bench)
+    plugin = make_plugin(bench)
     for _ in range(2):
-        assert status(plugin, secret_token({"exp": From(-60)})) == 401
+        assert status(plugin, secret_token({"exp": RelativeTime(-60)})) == 401
 
     assert bench.counts["refused"] == 2
 
@@ -327,9 +332,9 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     ],
 )
 def test_only_the_verified_token_is_forwarded(fields: str, sent: str | None) -> None:
-    tokens = {"mine": secret_token(), "forged": unsigned({"alg": "none"})}
+    tokens = {"mine": secret_token(), "forged": unsigned_token({"alg": "none"})}
 
-    outcome = call(made(cookie="login"), "GET /\n" + fields.format(**tokens))
+    outcome = call(make_plugin(cookie="login"), "GET /\n" + fields.format(**tokens))
 
     assert outcome.sent is not None
     cookies = outcome.sent.headers.all("cookie")
@@ -339,8 +344,8 @@ def test_only_the_verified_token_is_forwarded(fields: str, sent: str | None) -> 
 def test_second_token_under_another_scheme_is_refused() -> None:
     cookie = f"\nCookie: login={secret_token()}"
     for scheme in ("JWT ", "Bearer\t", "", 'Token token="'):
-        asked = f"GET /\nAuthorization: {scheme}{unsigned({'alg': 'none'})}{cookie}"
-        assert call(made(cookie="login"), asked).got.status == 401
+        asked = f"GET /\nAuthorization: {scheme}{unsigned_token({'alg': 'none'})}{cookie}"
+        assert call(make_plugin(cookie="login"), asked).got.status == 401
 
 
 @pytest.mark.parametrize(
@@ -350,6 +355,6 @@ def test_different_token_in_the_query_is_refused(name: str) -> None:
     mine = secret_token()
     bearer = f"\nAuthorization: Bearer {mine}"
 
-    assert call(made(), f"GET /?{name}=other{bearer}").got.status == 401
-    assert call(made(), f"GET /?{name}={mine}{bearer}").got.status == 200
-    assert call(made(), f"GET /?token=other{bearer}").got.status == 200
+    assert call(make_plugin(), f"GET /?{name}=other{bearer}").got.status == 401
+    assert call(make_plugin(), f"GET /?{name}={mine}{bearer}").got.status == 200
+    assert call(make_plugin(), f"GET /?token=other{bearer}").got.status == 200

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from lb.plugin import Plugin
 from lb.testing import FakeContext, call_async
-from plugins.jwt_harness import jwk, made, pem, status, token, why
+from plugins.jwt_harness import jwk, make_plugin, pem, rejection_reason, status, token
 from plugins.web_harness import serving
 
 # --- Keys from files --------------------------------------------------------------------------
@@ -36,10 +36,10 @@ def test_changed_key_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureF
     file = tmp_path / "jwks.json"
     write_keys(file, jwk("RSA", "one"))
     bench = FakeContext()
-    plugin = made(bench, jwks_file=str(file), algorithms=["RS256", "ES256"])
+    plugin = make_plugin(bench, jwks_file=str(file), algorithms=["RS256", "ES256"])
     old, new = token(kid="one"), token(None, "P-256", "ES256", kid="two")
     assert [status(plugin, old), status(plugin, new)] == [200, 401]
-    assert why(plugin, new) == "the signing key is unknown"
+    assert rejection_reason(plugin, new) == "the signing key is unknown"
 
     write_keys(file, jwk("P-256", "two"))
     looked(bench)
@@ -74,7 +74,7 @@ def test_only_suitable_keys_of_a_set_are_used(
 ) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, key, jwk("P-256", "other"))
-    plugin = made(jwks_file=str(file), algorithms=["RS256", "ES256"])
+    plugin = make_plugin(jwks_file=str(file), algorithms=["RS256", "ES256"])
 
     assert (status(plugin, token(kid="1")) == 200) is fine
 
@@ -82,7 +82,7 @@ def test_only_suitable_keys_of_a_set_are_used(
 def test_token_without_kid_is_tried_with_all_compatible_keys(tmp_path: Path) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, jwk("P-256'", "a"), jwk("P-256", "b"), jwk("RSA", "c"))
-    plugin = made(jwks_file=str(file), algorithms=["ES256"])
+    plugin = make_plugin(jwks_file=str(file), algorithms=["ES256"])
 
     assert status(plugin, token(None, "P-256", "ES256")) == 200
     assert status(plugin, token(None, "P-256", "ES256", kid="a")) == 401, "the other has this name"
@@ -119,7 +119,7 @@ async def periodically(bench: FakeContext) -> None:
 async def test_keys_are_fetched_and_refreshed() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
-        plugin = made(bench, jwks_url=f"{url}/jwks", refresh="10m")
+        plugin = make_plugin(bench, jwks_url=f"{url}/jwks", refresh="10m")
         assert [await asked(plugin, token(kid="one")) for _ in range(2)] == [200, 200]
         issuer.keys = [jwk("RSA", "two")]
         bench.time += 600
@@ -134,7 +134,7 @@ async def test_the_last_good_keys_are_kept(
 ) -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
-        plugin = made(bench, jwks_url=url)
+        plugin = make_plugin(bench, jwks_url=url)
         assert await asked(plugin, token(kid="one")) == 200
         if isinstance(bad, int):
             issuer.status = bad
@@ -153,9 +153,9 @@ async def test_the_last_good_keys_are_kept(
 async def test_unknown_kid_triggers_one_immediate_fetch() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
-        plugin = made(bench, jwks_url=url)
+        plugin = make_plugin(bench, jwks_url=url)
         new = token(None, "P-256", "ES256", kid="two")
-        plugin = made(bench, jwks_url=url, algorithms=["RS256", "ES256"])
+        plugin = make_plugin(bench, jwks_url=url, algorithms=["RS256", "ES256"])
         assert await asked(plugin, token(kid="one")) == 200
         issuer.keys.append(jwk("P-256", "two"))
         before = issuer.asked
@@ -176,7 +176,7 @@ async def test_missing_keys_return_503() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     issuer.status = 503
     async with serving(issuer.answer) as url:
-        plugin = made(bench, jwks_url=url)
+        plugin = make_plugin(bench, jwks_url=url)
         outcome = await call_async(plugin, f"GET /\nAuthorization: Bearer {token(kid='one')}")
         assert outcome.got.status == 503
         assert outcome.got.headers.get("Retry-After") == "2"
@@ -202,7 +202,7 @@ async def test_cancelled_request_does_not_cancel_a_shared_key_fetch() -> None:
         return await issuer.answer(request)
 
     async with serving(slowly) as url:
-        plugin = made(bench, jwks_url=url)
+        plugin = make_plugin(bench, jwks_url=url)
         for _ in range(5):
             leaves = asyncio.ensure_future(asked(plugin, token(kid="one")))
             await there.wait()
@@ -225,7 +225,7 @@ async def test_newly_installed_system_ca_is_trusted(
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     async with serving(Issuer(jwk("RSA", "one")).answer, tls) as url:
-        assert await asked(made(jwks_url=url), token(kid="one")) == 200
+        assert await asked(make_plugin(jwks_url=url), token(kid="one")) == 200
 
 
 @pytest.mark.parametrize(
@@ -245,7 +245,7 @@ def test_a_bad_key_refuses_the_reload(text: Any, says: str, tmp_path: Path) -> N
         file.write_text(text if isinstance(text, str) else text())
 
     with pytest.raises(ValueError, match=says):
-        made(key_file=str(file))
+        make_plugin(key_file=str(file))
 
 
 def test_a_key_on_another_curve_is_refused(tmp_path: Path) -> None:
@@ -253,4 +253,4 @@ def test_a_key_on_another_curve_is_refused(tmp_path: Path) -> None:
     file.write_text(pem("P-384"))
 
     with pytest.raises(ValueError, match="ES256"):
-        made(key_file=str(file), algorithms=["ES256"])
+        make_plugin(key_file=str(file), algorithms=["ES256"])

@@ -12,7 +12,7 @@ import pytest
 from lb.errors import OperatorError
 from lb.testing import call, make
 
-FOLDER = Path(__file__).parents[2] / "plugins"
+PLUGIN_DIR = Path(__file__).parents[2] / "plugins"
 HASH = bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()
 URL = "http://127.0.0.1:9/"
 
@@ -38,14 +38,14 @@ def test_missing_library_error_includes_the_install_command(
     package = {"argon2": "argon2-cffi", "jwt": "PyJWT"}.get(library, library)
 
     with pytest.raises(OperatorError, match=f"`pip install {package}`"):
-        make(FOLDER / f"{plugin}.py", config)
+        make(PLUGIN_DIR / f"{plugin}.py", config)
 
 
 def test_compress_falls_back_to_available_encodings(monkeypatch: pytest.MonkeyPatch) -> None:
     for library in ("brotli", "zstandard"):
         monkeypatch.setitem(sys.modules, library, None)
     outcome = call(
-        FOLDER / "compress.py",
+        PLUGIN_DIR / "compress.py",
         "GET /\nAccept-Encoding: zstd, br, gzip",
         response="200 OK\nContent-Type: text/html",
         response_body=b"x" * 5000,

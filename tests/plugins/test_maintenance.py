@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lb.errors import OperatorError
-from lb.plugin.external import stamp_of
+from lb.plugin.external import file_stamp
 from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"
@@ -96,9 +96,9 @@ def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
     """An operator fixes an unreadable file with chmod, without writing to it."""
     file = tmp_path / "users"
     file.touch(0o600)
-    before = stamp_of(str(file))
+    before = file_stamp(str(file))
     file.chmod(0o644)
-    assert stamp_of(str(file)) != before
+    assert file_stamp(str(file)) != before
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from aiohttp import web
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_harness import Handler, never, odd, serving, stopped
+from plugins.web_harness import Handler, never_respond, respond_invalid, serving, stop_plugin
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "mirror.py"
 
@@ -63,7 +63,7 @@ async def mirroring(
     async with serving(handler) as url:
         plugin = make(PLUGIN, {"url": url + base, **config}, bench or FakeContext())
         yield plugin
-        stopped(plugin)
+        stop_plugin(plugin)
 
 
 async def copied(shadow: Shadow, *requests: str, **how: Any) -> list[Outcome]:
@@ -248,7 +248,7 @@ async def test_incomplete_body_is_dropped() -> None:
         assert [body for _, _, body in shadow.got] == [b"whole"]
 
 
-@pytest.mark.parametrize("handler", [never, odd])
+@pytest.mark.parametrize("handler", [never_respond, respond_invalid])
 async def test_failed_copies_are_counted_and_logging_is_throttled(
     handler: Handler, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -268,7 +268,7 @@ async def test_unreachable_target_does_not_affect_the_original() -> None:
         url = f"http://127.0.0.1:{held.getsockname()[1]}"
         plugin = make(PLUGIN, {"url": url}, bench)
         assert (await call_async(plugin)).got.status == 200
-        stopped(plugin)
+        stop_plugin(plugin)
     assert bench.counts == {"failed": 1}
 
 

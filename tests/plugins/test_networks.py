@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.net.cidr import CLIENTS_KEPT_MAX
-from lb.net.ip import network_of
+from lb.net.cidr import CLIENTS_CACHED_MAX
+from lb.net.ip import client_network
 from lb.plugin import Networks
 
 
@@ -52,9 +52,9 @@ def test_ipv4_mapped_address_matches_like_ipv4(client: int, base: int, length: i
 
 def test_lookup_cache_is_bounded() -> None:
     asked = Networks(["10.0.0.0/8"])
-    for number in range(CLIENTS_KEPT_MAX + 10):
+    for number in range(CLIENTS_CACHED_MAX + 10):
         assert str(IPv4Address((10 << 24) + number)) in asked
-        assert len(asked._known) <= CLIENTS_KEPT_MAX
+        assert len(asked._memo) <= CLIENTS_CACHED_MAX
 
 
 def test_small_change_to_a_long_list_avoids_a_full_reparse() -> None:
@@ -75,4 +75,4 @@ def test_small_change_to_a_long_list_avoids_a_full_reparse() -> None:
     [("10.1.2.3", "10.1.2.3"), ("2001:db8::1:9", "2001:db8::"), ("unix:", "unix:")],
 )
 def test_addresses_are_grouped_into_client_networks(client: str, one: str) -> None:
-    assert network_of(client) == one
+    assert client_network(client) == one

@@ -20,7 +20,7 @@ from e2e.harness import PATIENCE
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_harness import serving, stopped
+from plugins.web_harness import serving, stop_plugin
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "oidc.py"
 SETTINGS = {
@@ -134,7 +134,7 @@ async def browsing(provider: Provider, **config: Any) -> AsyncIterator[Browser]:
         provider.url = url
         plugin = make(PLUGIN, {"issuer": url, **SETTINGS, **config}, FakeContext())
         yield Browser(plugin)
-        stopped(plugin)
+        stop_plugin(plugin)
 
 
 async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
@@ -178,7 +178,7 @@ async def test_session_is_valid_only_where_the_key_is_shared() -> None:
             other = make(PLUGIN, config, FakeContext())
             browser.plugin = other
             assert ((await browser.ask(PAGE)).reply is None) == known, config
-            stopped(other)
+            stop_plugin(other)
 
 
 @pytest.mark.parametrize(
@@ -310,7 +310,7 @@ async def test_login_survives_key_rotation() -> None:
         browser.plugin = other = make(PLUGIN, turned, FakeContext())
         await browser.ask(f"GET /-/login?{query}\nHost: shop.example")
         assert (await browser.ask(PAGE)).reply is None
-        stopped(other)
+        stop_plugin(other)
 
 
 async def test_session_from_another_route_does_not_block_an_allowed_user() -> None:
@@ -321,7 +321,7 @@ async def test_session_from_another_route_does_not_block_an_allowed_user() -> No
         browser.plugin = other = make(PLUGIN, there, FakeContext())
         await browser.log_in(provider)
         assert (await browser.ask(PAGE)).reply is None
-        stopped(other)
+        stop_plugin(other)
 
 
 async def test_claim_invalid_in_a_header_fails_at_login(
@@ -383,7 +383,7 @@ async def test_sessions_survive_a_provider_outage(
         assert "" in other.cookies.values(), "at least here"
         provider.up = True
         assert (await other.log_in(provider)).got.status == 302
-        stopped(fresh)
+        stop_plugin(fresh)
     assert "/.well-known/openid-configuration returned status 503" in caplog.text
 
 
@@ -401,7 +401,7 @@ async def test_concurrent_requests_share_one_discovery_fetch() -> None:
         outcomes = await asyncio.gather(*(call_async(plugin, PAGE) for _ in range(20)))
         assert {outcome.got.status for outcome in outcomes} == {302}
         assert came == 2, "once for all, and once as it starts"
-        stopped(plugin)
+        stop_plugin(plugin)
 
 
 async def test_issuer_mismatch_is_logged_immediately(

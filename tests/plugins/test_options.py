@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from lb.config.plugins import catalogue
+from lb.config.plugins import discover_plugins
 from lb.plugin import option
-from lb.plugin.loader import class_of
+from lb.plugin.loader import load_plugin_class
 
 PAGE = Path(__file__).parents[2] / "docs/reference/plugins.md"
-INCLUDED = catalogue([], [])
+INCLUDED = discover_plugins([], [])
 
 
 @dataclass
@@ -43,9 +43,9 @@ def test_mutable_defaults_are_not_shared() -> None:
 
 @pytest.mark.parametrize("name", INCLUDED.names("plugin"))
 def test_reference_page_lists_every_option(name: str) -> None:
-    code = INCLUDED.code("plugin", name)
+    code = INCLUDED.get_code("plugin", name)
     assert code is not None
-    config = class_of(code, name).Config
+    config = load_plugin_class(code, name).Config
     assert config is not None
     [part] = re.findall(rf"^## {name}\n(.*?)(?=^## |\Z)", PAGE.read_text(), re.M | re.S)
 

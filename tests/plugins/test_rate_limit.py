@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.ipc.shared_table import SharedTables, create
+from lb.ipc.shared_table import SharedTables, create_table_memory
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call, make
 
@@ -255,7 +255,7 @@ class Worker(FakeContext):
 
 
 def test_workers_count_together() -> None:
-    descriptor = create()
+    descriptor = create_table_memory()
     first = made(Worker(SharedTables(descriptor)))
     second = made(Worker(SharedTables(descriptor)))
     os.close(descriptor)

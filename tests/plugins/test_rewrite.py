@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import ClientError, OperatorError
-from lb.http.paths import normalise
+from lb.http.paths import normalise_path
 from lb.testing import call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "rewrite.py"
@@ -69,14 +69,14 @@ SEGMENTS = st.lists(
 def test_rewritten_path_cannot_escape_the_prefix(segments: list[str]) -> None:
     path = "/" + "/".join(segments)
     try:
-        seen = normalise(path)
+        seen = normalise_path(path)
     except ClientError:
         return  # Such a path is rejected before it reaches the plugin.
     sent = call(PLUGIN, f"GET {path}", config={"strip_prefix": "/api", "add_prefix": "/v2"}).sent
     assert sent is not None
-    assert normalise(sent.target).startswith("/v2")
+    assert normalise_path(sent.target).startswith("/v2")
     inside = seen == "/api" or seen.startswith("/api/")
-    assert normalise(sent.target) == "/v2" + (seen[4:] if inside else seen)
+    assert normalise_path(sent.target) == "/v2" + (seen[4:] if inside else seen)
 
 
 def test_asterisk_target_is_forwarded_unchanged() -> None:

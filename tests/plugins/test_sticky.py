@@ -56,7 +56,7 @@ def test_cookie_matches_a_newly_added_backend() -> None:
 
 def test_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     made = make(PLUGIN, {"secret": [SECRET, "the older one of the two"]})
-    monkeypatch.setitem(type(made).start.__globals__, "TOKENS_KEPT_MAX", 8)
+    monkeypatch.setitem(type(made).start.__globals__, "TOKEN_CACHE_SIZE", 8)
     inside: Any = made
     for upstream in range(5):
         backends = tuple(f"10.0.{upstream}.{number}:80" for number in range(3))

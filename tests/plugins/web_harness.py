@@ -29,19 +29,19 @@ async def serving(handler: Handler, tls: ssl.SSLContext | None = None) -> AsyncI
         await runner.cleanup()
 
 
-def stopped(plugin: Plugin[Any]) -> None:
+def stop_plugin(plugin: Plugin[Any]) -> None:
     """Stop a plugin and assert that it closes its connections immediately."""
     plugin.stop()
     session = plugin._web._session  # type: ignore[attr-defined]
     assert session is None or session.closed, "at once"
 
 
-async def never(request: web.Request) -> web.StreamResponse:
+async def never_respond(request: web.Request) -> web.StreamResponse:
     await asyncio.Event().wait()
     raise AssertionError
 
 
-async def odd(request: web.Request) -> web.StreamResponse:
+async def respond_invalid(request: web.Request) -> web.StreamResponse:
     """Respond with invalid HTTP."""
     assert request.transport is not None
     request.transport.write(b"what?\r\n\r\n")

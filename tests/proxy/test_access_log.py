@@ -19,29 +19,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.model import AccessLog
-from lb.proxy import access_log as accesslog
+from lb.proxy import access_log
 from lb.proxy.access_log import AccessLogWriter
 from lb.telemetry import line_writer
-from lb.telemetry.line_writer import LineWriter, pack
-from lb.telemetry.metrics import Meters, Reading, create_memory
+from lb.telemetry.line_writer import LineWriter, pack_lines
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
 from lb.telemetry.record import Record
 from telemetry.records import record
 
 
 @pytest.fixture
-def meters() -> Iterator[Meters]:
+def meters() -> Iterator[MetricsWriter]:
     descriptor = create_memory()
-    meters = Meters(descriptor)
+    meters = MetricsWriter(descriptor)
     yield meters
     meters.close()
     os.close(descriptor)
 
 
-def dropped(meters: Meters) -> int:
+def dropped(meters: MetricsWriter) -> int:
     return meters.view[meters.counter("lb_access_log_dropped_total", worker="1")]
 
 
-def open_log(meters: Meters, output: str | Path, format_: str = "json") -> AccessLogWriter:
+def open_log(meters: MetricsWriter, output: str | Path, format_: str = "json") -> AccessLogWriter:
     return AccessLogWriter(AccessLog(output=str(output), format=format_), "a", 1, meters)
 
 
@@ -56,7 +56,7 @@ def wait_until(true: Callable[[], object], what: str) -> None:
 # Outputs.
 
 
-def test_a_file_gets_the_lines_at_a_flush(tmp_path: Path, meters: Meters) -> None:
+def test_a_file_gets_the_lines_at_a_flush(tmp_path: Path, meters: MetricsWriter) -> None:
     path = tmp_path / "access.log"
     log = open_log(meters, path)
     log.tick(10.0)
@@ -67,13 +67,13 @@ def test_a_file_gets_the_lines_at_a_flush(tmp_path: Path, meters: Meters) -> Non
     log.tick(10.25)
     assert len(path.read_text().splitlines()) == 3
     assert log.records == []
-    for _ in range(accesslog.FLUSH_LINES):
-        assert not log.full()
+    for _ in range(access_log.FLUSH_LINES):
+        assert not log.is_full()
         log.append(record())
-    assert log.full()
+    assert log.is_full()
     log.flush()
     log.close()
-    assert len(path.read_text().splitlines()) == 3 + accesslog.FLUSH_LINES
+    assert len(path.read_text().splitlines()) == 3 + access_log.FLUSH_LINES
     assert path.stat().st_mode & 0o777 == 0o640 & ~_umask()
     assert dropped(meters) == 0
 
@@ -84,7 +84,7 @@ def _umask() -> int:
     return mask
 
 
-def test_off_writes_nothing(meters: Meters) -> None:
+def test_off_writes_nothing(meters: MetricsWriter) -> None:
     log = open_log(meters, "off")
     assert not log.enabled
     log.append(record())
@@ -95,7 +95,7 @@ def test_off_writes_nothing(meters: Meters) -> None:
 
 
 @pytest.mark.parametrize("format_", ["json", "combined"])
-def test_request_header_values_are_not_retained(meters: Meters, format_: str) -> None:
+def test_request_header_values_are_not_retained(meters: MetricsWriter, format_: str) -> None:
     log = open_log(meters, os.devnull, format_)
     log.append(record(octets=b"Cookie: secret\r\n" if log.wants_head else b""))
     log.flush()
@@ -104,7 +104,7 @@ def test_request_header_values_are_not_retained(meters: Meters, format_: str) ->
     log.close()
 
 
-def test_reopen_after_a_rotation(tmp_path: Path, meters: Meters) -> None:
+def test_reopen_after_a_rotation(tmp_path: Path, meters: MetricsWriter) -> None:
     path = tmp_path / "access.log"
     log = open_log(meters, path)
     log.append(record(request_id=b"first"))
@@ -119,7 +119,7 @@ def test_reopen_after_a_rotation(tmp_path: Path, meters: Meters) -> None:
 
 
 def test_the_old_file_is_written_until_the_new_one_can_be_opened(
-    tmp_path: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, moved = tmp_path / "access.log", tmp_path / "access.log.1"
     log = open_log(meters, path)
@@ -132,7 +132,7 @@ def test_the_old_file_is_written_until_the_new_one_can_be_opened(
     assert (json.loads(moved.read_text())["id"], meters.view[stale]) == ("first", 1)
 
     path.rmdir()
-    monkeypatch.setattr("lb.telemetry.line_writer.AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("lb.telemetry.line_writer.REOPEN_RETRY_S", 0.0)
     log.reopen()
     log.append(record(request_id=b"second"))
     log.tick(2.0)
@@ -140,7 +140,7 @@ def test_the_old_file_is_written_until_the_new_one_can_be_opened(
     log.close()
 
 
-def test_new_settings_apply_in_place(tmp_path: Path, meters: Meters) -> None:
+def test_new_settings_apply_in_place(tmp_path: Path, meters: MetricsWriter) -> None:
     log = open_log(meters, tmp_path / "one")
     append, records = log.append, log.records
     append(record())
@@ -160,7 +160,7 @@ def test_new_settings_apply_in_place(tmp_path: Path, meters: Meters) -> None:
 
 
 def test_a_path_that_cannot_be_opened_is_tried_again(
-    tmp_path: Path, meters: Meters, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, meters: MetricsWriter, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "later" / "access.log"
     log = open_log(meters, path)
@@ -178,7 +178,9 @@ def test_a_path_that_cannot_be_opened_is_tried_again(
     assert "is writable again" in caplog.text
 
 
-def test_full_device_only_drops_lines(meters: Meters, caplog: pytest.LogCaptureFixture) -> None:
+def test_full_device_only_drops_lines(
+    meters: MetricsWriter, caplog: pytest.LogCaptureFixture
+) -> None:
     log = open_log(meters, "/dev/full")
     for now in range(1, 11):
         log.append(record())
@@ -189,7 +191,7 @@ def test_full_device_only_drops_lines(meters: Meters, caplog: pytest.LogCaptureF
 
 
 def test_a_disk_that_fills_up_tears_one_line_and_logging_resumes(
-    tmp_path: Path, meters: Meters
+    tmp_path: Path, meters: MetricsWriter
 ) -> None:
     """A file size limit simulates a full disk: the kernel writes what fits, then fails."""
     path = tmp_path / "access.log"
@@ -253,7 +255,7 @@ def read_available(descriptor: int) -> bytes:
         return b""
 
 
-def test_a_pipe_gets_whole_lines_in_small_writes(fifo: Path, meters: Meters) -> None:
+def test_a_pipe_gets_whole_lines_in_small_writes(fifo: Path, meters: MetricsWriter) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo)
     for number in range(100):
@@ -269,7 +271,7 @@ MANY = [("k" * 250, 0.1, "x", "e" * 107)] * 30
 
 
 def test_long_fields_are_truncated_for_a_pipe_but_not_for_a_file(
-    tmp_path: Path, fifo: Path, meters: Meters
+    tmp_path: Path, fifo: Path, meters: MetricsWriter
 ) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     long = [
@@ -295,7 +297,7 @@ def test_long_fields_are_truncated_for_a_pipe_but_not_for_a_file(
     assert dropped(meters) == 0
 
 
-def test_long_template_line_is_truncated(fifo: Path, meters: Meters) -> None:
+def test_long_template_line_is_truncated(fifo: Path, meters: MetricsWriter) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo, "{method} {header:cookie} {status}")
     log.append(record(octets=b"GET /\r\nCookie: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
@@ -307,7 +309,7 @@ def test_long_template_line_is_truncated(fifo: Path, meters: Meters) -> None:
     assert line.endswith(b"... 200\n")
 
 
-def test_a_fifo_without_a_reader_is_tried_again(fifo: Path, meters: Meters) -> None:
+def test_a_fifo_without_a_reader_is_tried_again(fifo: Path, meters: MetricsWriter) -> None:
     log = open_log(meters, fifo)
     log.append(record())
     log.tick(1.0)
@@ -322,9 +324,9 @@ def test_a_fifo_without_a_reader_is_tried_again(fifo: Path, meters: Meters) -> N
 
 
 def test_stalled_reader_drops_lines_without_blocking(
-    fifo: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
+    fifo: Path, meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(line_writer, "QUEUE_PIECES_MAX", 4)
+    monkeypatch.setattr(line_writer, "QUEUE_CHUNKS_MAX", 4)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo)
     fcntl.fcntl(reader, fcntl.F_SETPIPE_SZ, 4_096)
@@ -355,7 +357,7 @@ def test_stalled_reader_drops_lines_without_blocking(
     assert dropped(meters) == lost
 
 
-def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: Meters) -> None:
+def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: MetricsWriter) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo)
     log.append(record())
@@ -379,9 +381,9 @@ def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: Meter
 
 
 def test_closing_does_not_wait_for_a_reader_that_stopped(
-    fifo: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
+    fifo: Path, meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(line_writer, "CLOSE_SECONDS", 0.1)
+    monkeypatch.setattr(line_writer, "CLOSE_TIMEOUT_S", 0.1)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     target = LineWriter(str(fifo))
     fcntl.fcntl(reader, fcntl.F_SETPIPE_SZ, 4_096)
@@ -398,7 +400,7 @@ def inherit(monkeypatch: pytest.MonkeyPatch, descriptor: int) -> None:
 
 
 def test_stdout_that_is_a_socket_stays_blocking_and_open(
-    meters: Meters, monkeypatch: pytest.MonkeyPatch
+    meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -414,7 +416,9 @@ def test_stdout_that_is_a_socket_stays_blocking_and_open(
         ours.send(b"still open")
 
 
-def test_non_blocking_stdout_is_waited_for(meters: Meters, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_blocking_stdout_is_waited_for(
+    meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
+) -> None:
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096)
     os.set_blocking(writer, False)
@@ -432,7 +436,7 @@ def test_non_blocking_stdout_is_waited_for(meters: Meters, monkeypatch: pytest.M
 
 
 def test_a_terminal_gets_lines_from_the_thread(
-    meters: Meters, monkeypatch: pytest.MonkeyPatch
+    meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pty.openpty()
     inherit(monkeypatch, slave)
@@ -445,7 +449,7 @@ def test_a_terminal_gets_lines_from_the_thread(
 
 
 def test_stdout_that_is_a_file_is_written_in_one_go(
-    tmp_path: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with (tmp_path / "out").open("wb") as file:
         inherit(monkeypatch, file.fileno())
@@ -456,7 +460,7 @@ def test_stdout_that_is_a_file_is_written_in_one_go(
 
 
 def test_truncated_stdout_file_has_no_hole(
-    tmp_path: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This occurs with `lb run > out` and logrotate's copytruncate."""
     with (tmp_path / "out").open("wb") as file:
@@ -473,7 +477,7 @@ def test_truncated_stdout_file_has_no_hole(
 @given(st.lists(st.integers(1, 9_000), max_size=30))
 def test_chunks_are_small_and_contain_whole_lines(sizes: list[int]) -> None:
     lines = [b"x" * (size - 1) + b"\n" for size in sizes]
-    pieces = list(pack(lines))
+    pieces = list(pack_lines(lines))
     assert b"".join(piece for piece, _ in pieces) == b"".join(lines)
     assert sum(count for _, count in pieces) == len(lines)
     for piece, count in pieces:
@@ -483,15 +487,17 @@ def test_chunks_are_small_and_contain_whole_lines(sizes: list[int]) -> None:
 
 def test_lost_lines_show_in_the_metrics() -> None:
     descriptor = create_memory()
-    log = open_log(Meters(descriptor), "/dev/full")
+    log = open_log(MetricsWriter(descriptor), "/dev/full")
     log.append(record())
     log.close()
-    total = Reading([descriptor]).total("lb_access_log_dropped_total", worker="1")
+    total = MetricsSnapshot([descriptor]).total("lb_access_log_dropped_total", worker="1")
     os.close(descriptor)
     assert total == 1
 
 
-def test_formatting_error_does_not_recur_at_every_flush(tmp_path: Path, meters: Meters) -> None:
+def test_formatting_error_does_not_recur_at_every_flush(
+    tmp_path: Path, meters: MetricsWriter
+) -> None:
     log = open_log(meters, tmp_path / "log")
     log.append(Record())  # A record with no attributes set.
     with pytest.raises(AttributeError):

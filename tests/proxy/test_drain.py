@@ -9,16 +9,16 @@ from itertools import pairwise
 from time import monotonic
 
 from http2.harness import connect
-from lb.proxy.clients.drain import LEFT, STAY, Parting, may_stay
+from lb.proxy.clients.drain import CLOSE_END, CLOSE_START, ConnectionDrainer, connections_allowed
 from wire.harness import (
     GET,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -34,46 +34,58 @@ def ask(sock: socket.socket, octets: bytes = GET) -> bytes:
 
 
 def test_connections_stay_for_half_the_drain_then_close_evenly() -> None:
-    steps = [may_stay(20_000, at / 1000) for at in range(1001)]
-    assert steps[: int(STAY * 1000) + 1] == [20_000] * (int(STAY * 1000) + 1)
-    assert steps[int(LEFT * 1000) :] == [0] * (1001 - int(LEFT * 1000))
+    steps = [connections_allowed(20_000, at / 1000) for at in range(1001)]
+    assert steps[: int(CLOSE_START * 1000) + 1] == [20_000] * (int(CLOSE_START * 1000) + 1)
+    assert steps[int(CLOSE_END * 1000) :] == [0] * (1001 - int(CLOSE_END * 1000))
     most = max(before - after for before, after in pairwise(steps))
-    assert most <= 20_000 / ((LEFT - STAY) * 1000) + 2
-    assert may_stay(1, 0.6) == 0
+    assert most <= 20_000 / ((CLOSE_END - CLOSE_START) * 1000) + 2
+    assert connections_allowed(1, 0.6) == 0
 
 
 def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> None:
     """Uses a fake clock, because a stalled machine would close all connections together."""
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        ExitStack() as stack,
+    ):
         socks = [stack.enter_context(proxy.connect()) for _ in range(12)]
         assert not any(b"Connection: close" in ask(sock) for sock in socks)
-        parting = Parting(0.0, 1.0, 1.0)
+        parting = ConnectionDrainer(0.0, 1.0, 1.0)
 
         def stay(share: float) -> int:
             """Return how many connections remain after that fraction of the drain time."""
-            proxy.call(lambda: parting.go_on(tuple(proxy.server.clients), share))
+            proxy.call(lambda: parting.close_due_connections(tuple(proxy.server.clients), share))
             for _ in range(3):
                 proxy.call(lambda: None)  # Run loop iterations so that closed transports finish.
             return proxy.clients
 
-        assert stay(STAY) == 12
+        assert stay(CLOSE_START) == 12
         assert b"Connection: close" in ask(socks[0], POST)
-        for share in (STAY, 0.6, 0.7, 0.8, LEFT):
-            assert stay(share) == min(11, may_stay(12, share))
+        for share in (CLOSE_START, 0.6, 0.7, 0.8, CLOSE_END):
+            assert stay(share) == min(11, connections_allowed(12, share))
         assert all(read_all(sock) == b"" for sock in socks)
 
 
 def test_idle_client_stays_for_half_the_drain_if_there_is_a_successor() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         ask(sock)
         began = monotonic()
-        proxy.call(lambda: proxy.listeners.drain(2.0, followed=True))
-        assert monotonic() - began > 2.0 * STAY
+        proxy.call(lambda: proxy.listeners.drain(2.0, has_successor=True))
+        assert monotonic() - began > 2.0 * CLOSE_START
         assert read_all(sock) == b""
 
 
 def test_received_request_is_served_before_closing() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         ask(sock)
 
         def meet() -> None:
@@ -81,7 +93,7 @@ def test_received_request_is_served_before_closing() -> None:
             (client,) = proxy.server.clients
             client.drain()
             sock.sendall(POST)
-            client.leave()
+            client.close_when_idle()
 
         proxy.call(meet)
         head, body = read_response(sock)
@@ -98,7 +110,7 @@ def test_connection_promised_keep_alive_serves_another_request() -> None:
         connection.send(response(b"ok")[:-1])
         go.wait(30)
         connection.send(b"k")
-        answering(response())(connection, number)
+        response_script(response())(connection, number)
 
     with Origin(half) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
@@ -112,7 +124,7 @@ def test_connection_promised_keep_alive_serves_another_request() -> None:
 
 def test_http2_sends_goaway_with_the_next_response() -> None:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin]) as proxy,
         connect(proxy) as client,
     ):
@@ -125,9 +137,13 @@ def test_http2_sends_goaway_with_the_next_response() -> None:
 
 
 def test_request_just_before_a_stop_is_served_with_connection_close() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as old:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as old,
+    ):
         ask(old)
-        proxy.call(lambda: proxy.listeners.say_goodbye(30.0))
+        proxy.call(lambda: proxy.listeners.start_closing_clients(30.0))
         assert b"Connection: close" in ask(old)
         with proxy.connect() as new:
             assert b"Connection: close" in ask(new)

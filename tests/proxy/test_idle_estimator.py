@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from lb.proxy.backends.idle_estimator import FORGOTTEN_AFTER_S, IdleLimit
+from lb.proxy.backends.idle_estimator import OBSERVATION_TTL_S, IdleTimeoutEstimator
 
 
 @pytest.mark.parametrize(
@@ -22,9 +22,9 @@ from lb.proxy.backends.idle_estimator import FORGOTTEN_AFTER_S, IdleLimit
         ([(0.1, 0), (2.0, 300)], 300, 1.5, (0.02, 1.49)),  # A restart closed one connection early.
         ([(0.001, 0)], 0, inf, (0.02, 3.0)),  # The backend closes immediately or never.
         ([(2.0, 0), (0.001, 0)], 0, 1.5, (0.02, 1.49)),
-        ([(2.0, 0)], FORGOTTEN_AFTER_S, inf, None),
+        ([(2.0, 0)], OBSERVATION_TTL_S, inf, None),
         ([(2.0, 0), *((0.001, 500 * n) for n in range(200))], 99_500, inf, (0.02, 9.0)),
-        ([(2.0, 0), (3.0, FORGOTTEN_AFTER_S)], FORGOTTEN_AFTER_S, 2.25, (0.02, 2.24)),
+        ([(2.0, 0), (3.0, OBSERVATION_TTL_S)], OBSERVATION_TTL_S, 2.25, (0.02, 2.24)),
     ],
 )
 def test_idle_limit_stays_below_observed_closes(
@@ -33,25 +33,25 @@ def test_idle_limit_stays_below_observed_closes(
     allowed: float,
     suits: tuple[float, float] | None,
 ) -> None:
-    limit = IdleLimit()
+    limit = IdleTimeoutEstimator()
     for idled, when in closes:
-        limit.closed(idled, 1000 + when)
+        limit.record_close(idled, 1000 + when)
 
-    assert limit.allowed(1000 + now) == pytest.approx(allowed)
-    assert (1000 + now < limit.wary_until) == (suits is not None)
+    assert limit.max_idle_s(1000 + now) == pytest.approx(allowed)
+    assert (1000 + now < limit.valid_until) == (suits is not None)
     if suits is not None:
-        assert limit.suits(suits[0])
-        assert limit.suits(suits[1])
-        assert not limit.suits(0.019)
-        assert allowed == inf or not limit.suits(suits[1] + 0.02)
+        assert limit.is_safe_idle_time(suits[0])
+        assert limit.is_safe_idle_time(suits[1])
+        assert not limit.is_safe_idle_time(0.019)
+        assert allowed == inf or not limit.is_safe_idle_time(suits[1] + 0.02)
 
 
 def test_large_clock_values_are_handled() -> None:
     now = 1e9
-    limit = IdleLimit()
+    limit = IdleTimeoutEstimator()
 
-    limit.closed(0.001, now)  # This shows only that the backend closes connections.
-    assert limit.allowed(now + 1) == inf
+    limit.record_close(0.001, now)  # This shows only that the backend closes connections.
+    assert limit.max_idle_s(now + 1) == inf
 
-    limit.closed(2.0, now + 1)
-    assert limit.allowed(now + 1) == 1.5
+    limit.record_close(2.0, now + 1)
+    assert limit.max_idle_s(now + 1) == 1.5

@@ -8,8 +8,8 @@ import random
 
 from lb.model import Endpoint, Upstream
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.sockets.deadlines import Deadlines
-from lb.telemetry.metrics import Meters
+from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.telemetry.metrics import MetricsWriter
 
 MANY = 200
 
@@ -35,14 +35,16 @@ async def test_replacing_endpoints_is_not_quadratic() -> None:
     """Two changes of a thousand backends used to block a worker for a third of a second."""
     loop = asyncio.get_running_loop()
     with mmap.mmap(-1, 4 << 20) as memory:
-        meters = Meters(memory)
-        upstream = LiveUpstream("app", loop, Deadlines(loop), meters, random.Random(7))
+        meters = MetricsWriter(memory)
+        upstream = LiveUpstream("app", loop, DeadlineTimer(loop), meters, random.Random(7))
         upstream.install(Upstream("app"), endpoints(0), {}, {})
-        first = upstream.endpoints_of(upstream.keys)
+        first = upstream.endpoints_of(upstream.backend_keys)
         upstream.install(Upstream("app"), endpoints(1), {}, {})
         Name.compared = 0
         upstream.install(Upstream("app"), endpoints(2), {}, {})
         assert Name.compared < 10 * MANY
         upstream.install(Upstream("app"), endpoints(0), {}, {})
-        assert {*upstream.endpoints_of(upstream.keys)} == {*first}, "who left and is back is known"
+        assert {*upstream.endpoints_of(upstream.backend_keys)} == {*first}, (
+            "who left and is back is known"
+        )
         meters.close()

@@ -7,7 +7,7 @@ import threading
 from dataclasses import replace
 
 from lb.model import Endpoint, Listener, Route, Upstream
-from wire.harness import GET, Origin, Proxy, answering, read_response, response, until
+from wire.harness import GET, Origin, Proxy, read_response, response, response_script, until
 
 
 def install(proxy: Proxy, origin: Origin, build: str, listeners: tuple[Listener, ...] = ()) -> None:
@@ -28,7 +28,7 @@ def ask(sock: socket.socket) -> None:
 
 
 def routes(proxy: Proxy) -> dict[str, float]:
-    counts = proxy.reading.refresh().by("lb_requests_total", "route")
+    counts = proxy.reading.refresh().sum_by("lb_requests_total", "route")
     return {name: count for (name,), count in counts.items() if name}
 
 
@@ -37,7 +37,7 @@ def await_count(proxy: Proxy, route: str) -> None:
 
 
 def test_series_of_removed_routes_are_evicted() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         for build in range(12):
             extra = Listener(f"extra-{build}", (f"127.0.0.1:{build + 1}",))
             install(proxy, origin, f"build-{build}", (extra,))
@@ -54,8 +54,8 @@ def test_request_is_counted_under_the_config_it_started_with() -> None:
     go = threading.Event()
 
     with (
-        Origin(answering(response(), go)) as slow,
-        Origin(answering(response())) as quick,
+        Origin(response_script(response(), go)) as slow,
+        Origin(response_script(response())) as quick,
         Proxy([slow]) as proxy,
         proxy.connect() as waits,
     ):

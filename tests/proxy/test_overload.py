@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.proxy.overload import SHED_MAX, Load
+from lb.proxy.overload import SHED_MAX, LoadShedder
 from lb.proxy.sockets.deadlines import TICK_S
 
 
@@ -24,9 +24,9 @@ from lb.proxy.sockets.deadlines import TICK_S
     ],
 )
 def test_shedding_follows_loop_lag(lags: list[float], shed: float) -> None:
-    load, now = Load(), 100.0
-    load.look(now)
+    load, now = LoadShedder(), 100.0
+    load.update(now)
     for lag in lags:
         now += TICK_S + lag
-        load.look(now)
-    assert load.shed == pytest.approx(shed)
+        load.update(now)
+    assert load.shed_ratio == pytest.approx(shed)

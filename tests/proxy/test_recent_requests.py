@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lb.proxy.recent_requests import FAILED_MAX, RECENT_MAX, RecentExchanges
+from lb.proxy.recent_requests import FAILED_MAX, RECENT_MAX, RecentRequests
 from lb.telemetry.access_log_format import JsonFormat, Redaction
 from lb.telemetry.record import Record
 from telemetry.records import record
@@ -18,17 +18,17 @@ def named(number: int, **changes: object) -> Record:
     return record(request_id=b"%d" % number, **changes)
 
 
-def ids(recent: RecentExchanges, wanted: int | None = None) -> list[str]:
+def ids(recent: RecentRequests, wanted: int | None = None) -> list[str]:
     text = b"" if wanted is None else b"%d" % wanted
-    return [each["id"] for each in json.loads(recent.told(text, FORM))]
+    return [each["id"] for each in json.loads(recent.requests_json(text, FORM))]
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
 def test_the_newest_are_found_and_the_oldest_forgotten(in_lines: bool) -> None:
-    recent = RecentExchanges()
+    recent = RecentRequests()
     for first in range(0, 10_000, 250):
         batch = [named(first + i, target=b'/"id":"1"') for i in range(250)]
-        recent.take(FORM.lines(batch) if in_lines else batch)
+        recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
     assert ids(recent, 9_999) == ["9999"]
     assert ids(recent, 10_000 - RECENT_MAX)
@@ -37,11 +37,11 @@ def test_the_newest_are_found_and_the_oldest_forgotten(in_lines: bool) -> None:
 
 
 def test_failed_requests_are_retained_longer() -> None:
-    recent = RecentExchanges()
+    recent = RecentRequests()
     for number in range(FAILED_MAX + 1):
         recent.failed.append(named(number, status=502))
     for _ in range(20):
-        recent.take([named(4_000)] * 250)
+        recent.add_batch([named(4_000)] * 250)
 
     assert ids(recent) == [str(number) for number in range(1, FAILED_MAX + 1)]
     assert ids(recent, 7) == ["7"]
@@ -49,29 +49,32 @@ def test_failed_requests_are_retained_longer() -> None:
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
 def test_recent_client_rate_is_not_diluted_by_idle_time(in_lines: bool) -> None:
-    recent = RecentExchanges()
+    recent = RecentRequests()
     for second in range(0, 1_000, 5):
         batch = [named(1, ended=float(second), client_address="192.0.2.1")] * 5
-        recent.take(FORM.lines(batch) if in_lines else batch)
+        recent.add_batch(FORM.lines(batch) if in_lines else batch)
     batch = [named(1, ended=997.0, client_address="192.0.2.66")] * 30
-    recent.take(FORM.lines(batch) if in_lines else batch)
+    recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
-    told = {each["client"]: each["requests_per_s"] for each in json.loads(recent.clients(998.0))}
+    told = {
+        each["client"]: each["requests_per_s"]
+        for each in json.loads(recent.top_clients_json(998.0))
+    }
     assert told == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
 
 
 def test_rate_of_a_full_history_uses_its_actual_time_span() -> None:
-    recent = RecentExchanges()
+    recent = RecentRequests()
     for tenth in range(10):
-        recent.take([named(1, ended=1_000 + tenth / 20)] * 250)
-    [told] = json.loads(recent.clients(1_000.5))
+        recent.add_batch([named(1, ended=1_000 + tenth / 20)] * 250)
+    [told] = json.loads(recent.top_clients_json(1_000.5))
     assert 4_000 < told["requests_per_s"] < 6_000
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
 def test_clients_are_sorted_by_request_rate(in_lines: bool) -> None:
-    recent = RecentExchanges()
-    assert json.loads(recent.clients(0.0)) == []
+    recent = RecentRequests()
+    assert json.loads(recent.top_clients_json(0.0)) == []
     asked = {
         "192.0.2.1": [200] * 20,
         "2001:db8::1": [200, 404, 503] * 5,
@@ -89,9 +92,9 @@ def test_clients_are_sorted_by_request_rate(in_lines: bool) -> None:
         for client, statuses in asked.items()
         for status in statuses
     ]
-    recent.take(FORM.lines(batch) if in_lines else batch)
+    recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
-    told = json.loads(recent.clients(1010.0, ["192.0.2.1", *["192.0.2.9"] * 7]))
+    told = json.loads(recent.top_clients_json(1010.0, ["192.0.2.1", *["192.0.2.9"] * 7]))
     assert [list(each.values()) for each in told] == [
         ["2001:db8::/64", 3.0, 1.0, 0],
         ["192.0.2.1", 2.0, 0.0, 1],

@@ -20,10 +20,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Persist, SnapMeta
-from lb.storage.log_store import Sizes, Storage
-from lb.storage.recovery import Recovered, read_log, segment_files
-from lb.storage.wal import Identity
+from lb.raft.messages import ConfState, Entry, EntryKind, HardState, PersistRequest, SnapMeta
+from lb.storage.log_store import LogStore, PreallocSizes
+from lb.storage.recovery import RecoveredState, read_log, segment_files
+from lb.storage.wal import LogIdentity
 
 SECTOR = 512
 
@@ -79,7 +79,7 @@ class Contents:
 
 
 @dataclass
-class Folder:
+class Directory:
     """A directory's visible entries, its durable entries and the unsynced changes between them."""
 
     seen: dict[str, Contents] = field(default_factory=dict)
@@ -162,7 +162,7 @@ class FakeDisk:
     def __init__(self, rng: random.Random, capacity: int | None = None) -> None:
         self.rng = rng
         self.capacity = capacity  # In bytes; None: never full.
-        self.folders: dict[str, Folder] = {"": Folder()}
+        self.directories: dict[str, Directory] = {"": Directory()}
         self.boot = 0
         self.calls = 0  # The number of mutating system calls so far.
         self.trace: list[str] | None = None  # If set to a list, it records those calls.
@@ -176,12 +176,12 @@ class FakeDisk:
     # --- `FileSystem` interface ---------------------------------------------------------------
 
     def open(self, path: str, create: bool = False) -> FakeFile:
-        folder, name = self._place(path)
+        directory, name = self._place(path)
         if create:
             self.enter("create", path)
-            if name in folder.seen:
+            if name in directory.seen:
                 raise FileExistsError(errno.EEXIST, "exists", path)
-            folder.change({name: Contents(path)})
+            directory.change({name: Contents(path)})
         return FakeFile(self, self._find(path))
 
     def read(self, path: str) -> bytes:
@@ -190,45 +190,45 @@ class FakeDisk:
         return bytes(self._find(path).written)
 
     def exists(self, path: str) -> bool:
-        folder, name = self._place(path)
-        return path in self.folders or name in folder.seen
+        directory, name = self._place(path)
+        return path in self.directories or name in directory.seen
 
     def list_directory(self, path: str) -> list[str]:
-        folder = self.folders.get(path)
-        return sorted(folder.seen) if folder else []
+        directory = self.directories.get(path)
+        return sorted(directory.seen) if directory else []
 
     def make_directory(self, path: str) -> None:
         # Directories are durable immediately, because the log creates only one and files matter
         # more.
         self.enter("make_directory", path)
-        if path in self.folders:
+        if path in self.directories:
             raise FileExistsError(errno.EEXIST, "exists", path)
-        self.folders[path] = Folder()
+        self.directories[path] = Directory()
 
     def rename(self, source: str, target: str) -> None:
         self.enter("rename", target)
-        folder, name = self._place(source)
+        directory, name = self._place(source)
         contents = self._find(source)
         assert os.path.dirname(source) == os.path.dirname(target), "one directory is enough"
-        folder.change({name: None, os.path.basename(target): contents})
+        directory.change({name: None, os.path.basename(target): contents})
         contents.path = target
 
     def unlink(self, path: str) -> None:
         self.enter("unlink", path)
         self._find(path)
-        folder, name = self._place(path)
-        folder.change({name: None})
+        directory, name = self._place(path)
+        directory.change({name: None})
 
     def sync_directory(self, path: str) -> None:
         self.enter("sync_directory", path)
-        self.folders[path.rstrip("/")].sync()
+        self.directories[path.rstrip("/")].sync()
 
     def lock(self, path: str) -> FakeFile:
-        folder, name = self._place(path)
+        directory, name = self._place(path)
         if path in self.locks:
             raise BlockingIOError(errno.EAGAIN, "locked", path)
-        if name not in folder.seen:
-            folder.change({name: Contents(path)})
+        if name not in directory.seen:
+            directory.change({name: Contents(path)})
         self.locks[path] = FakeFile(self, self._find(path))
         return self.locks[path]
 
@@ -236,13 +236,13 @@ class FakeDisk:
 
     def power_cut(self) -> None:
         """Simulate a power cut and reboot, which invalidates all open files."""
-        for path in sorted(self.folders):
-            folder = self.folders[path]
-            for one in folder.files():
+        for path in sorted(self.directories):
+            directory = self.directories[path]
+            for one in directory.files():
                 if one.dirty or len(one.written) != len(one.sure):
                     self.fired["unsynced"] += 1
                 one.power_cut(self._keeps)
-            folder.power_cut(self._keeps)
+            directory.power_cut(self._keeps)
         self._restart()
 
     def kill(self) -> None:
@@ -251,7 +251,7 @@ class FakeDisk:
 
     def wipe(self) -> None:
         """Give the machine a new empty disk."""
-        self.folders = {"": Folder()}
+        self.directories = {"": Directory()}
         self._restart()
 
     def stop_before(self, call: int) -> None:
@@ -274,16 +274,20 @@ class FakeDisk:
 
     def put(self, path: str, data: bytes) -> None:
         """Create a durable file with these contents."""
-        folder, name = self._place(path)
+        directory, name = self._place(path)
         contents = Contents(path)
         contents.write(data, 0)
         contents.sync()
-        folder.seen[name] = folder.sure[name] = contents
+        directory.seen[name] = directory.sure[name] = contents
 
     @property
     def used(self) -> int:
         """Bytes used by files."""
-        return sum(len(c.written) for folder in self.folders.values() for c in folder.seen.values())
+        return sum(
+            len(c.written)
+            for directory in self.directories.values()
+            for c in directory.seen.values()
+        )
 
     # --- Shared helpers -----------------------------------------------------------------------
 
@@ -315,25 +319,25 @@ class FakeDisk:
         self.locks.clear()
         self._stop_at = None
 
-    def _place(self, path: str) -> tuple[Folder, str]:
+    def _place(self, path: str) -> tuple[Directory, str]:
         parent, _, name = path.rpartition("/")
-        if parent not in self.folders:
+        if parent not in self.directories:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
-        return self.folders[parent], name
+        return self.directories[parent], name
 
     def _find(self, path: str) -> Contents:
-        folder, name = self._place(path)
-        if name not in folder.seen:
+        directory, name = self._place(path)
+        if name not in directory.seen:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
-        return folder.seen[name]
+        return directory.seen[name]
 
 
 # --- A member's log, small enough to test at every byte ---------------------------------------
 
 PATH = "/raft"
-GROUP = Identity(b"sixteen bytes id", 7)
+GROUP = LogIdentity(b"sixteen bytes id", 7)
 CONF = ConfState(frozenset({1, 2, 7}), frozenset({9}))
-SMALL = Sizes(segment=8 << 10, reserve=16 << 10)
+SMALL = PreallocSizes(segment=8 << 10, reserve=16 << 10)
 
 
 def fake_disk(seed: int = 0, capacity: int | None = None) -> FakeDisk:
@@ -349,17 +353,17 @@ def persist(
     hard: tuple[int, int, int] | None = None,
     snapshot: SnapMeta | None = None,
     must_sync: bool = True,
-) -> Persist:
+) -> PersistRequest:
     state = HardState(*hard) if hard else None
-    return Persist(0, state, entries, snapshot, must_sync, ())
+    return PersistRequest(0, state, entries, snapshot, must_sync, ())
 
 
-def new_log(disk: FakeDisk, *persists: Persist, sizes: Sizes = SMALL) -> Storage:
+def new_log(disk: FakeDisk, *persists: PersistRequest, sizes: PreallocSizes = SMALL) -> LogStore:
     """A log with these writes in it, each in a frame of its own."""
-    storage = Storage.create(disk, PATH, GROUP, CONF, sizes)
+    storage = LogStore.create(disk, PATH, GROUP, CONF, sizes)
     for one in persists:
         storage.write([one])
-        storage.tend()
+        storage.preallocate()
     return storage
 
 
@@ -367,18 +371,18 @@ def segments(disk: FakeDisk) -> list[str]:
     return [f"{PATH}/{name}" for name in segment_files(disk.list_directory(PATH))]
 
 
-def indexes(recovered: Recovered) -> list[int]:
+def indexes(recovered: RecoveredState) -> list[int]:
     return [entry.index for entry in recovered.entries]
 
 
-def read_back(disk: FakeDisk) -> Recovered:
+def read_back(disk: FakeDisk) -> RecoveredState:
     """Read the log without modifying it."""
     return read_log(disk, PATH).recovered
 
 
-def reopened(disk: FakeDisk, sizes: Sizes = SMALL) -> Recovered:
+def reopened(disk: FakeDisk, sizes: PreallocSizes = SMALL) -> RecoveredState:
     """Return the state recovered from this disk, and assert that the log accepts new writes."""
-    storage, recovered = Storage.open(disk, PATH, sizes)
+    storage, recovered = LogStore.open(disk, PATH, sizes)
     last = storage.last_index
     storage.write([persist(entry(last + 1, max(recovered.hard.term, 1)))])
     storage.close()

@@ -21,7 +21,7 @@ from lb.raft.messages import (
     EntryKind,
     HardState,
     Message,
-    Persist,
+    PersistRequest,
     Ready,
     Role,
     SnapMeta,
@@ -55,7 +55,7 @@ class Member:
     node: Node | None = None  # None while the member is down.
     disk_waits: bool = False
     apply_waits: bool = False
-    writes: list[tuple[Persist, Snapshot | None]] = field(default_factory=list)
+    writes: list[tuple[PersistRequest, Snapshot | None]] = field(default_factory=list)
     unapplied: list[Entry] = field(default_factory=list)
     state: list[str] = field(default_factory=list)  # The state machine: applied entries, in order.
 
@@ -113,9 +113,9 @@ class Group:
         """Run an action on a running member and process its output."""
         member = self.members[number]
         if member.node:
-            before = dict(member.node.status().passed_over)
+            before = dict(member.node.status().dropped_messages)
             act(member.node)
-            for reason, count in member.node.status().passed_over.items():
+            for reason, count in member.node.status().dropped_messages.items():
                 if count > before.get(reason, 0) and not self.quiet:
                     self.said.append(f"{number} passes over: {reason}")
             self._act(member)
@@ -140,7 +140,7 @@ class Group:
         state = [line for line in member.state if int(line.split("/")[1].split(":")[0]) <= index]
         member.log.put_snapshot(Snapshot(meta, "\n".join(state).encode()))
         member.log.compact(member.up.compact(index))
-        self.do(number, lambda node: node.check())
+        self.do(number, lambda node: node.check_invariants())
 
     # --- Driver -------------------------------------------------------------------------------
 
@@ -162,19 +162,19 @@ class Group:
         if not member.apply_waits:
             self._apply(member)
         number = member.config.id
-        for placed in ready.placed:
+        for placed in ready.positions:
             place = say_place(placed.term, placed.index)
             if not self.quiet:
                 self.said.append(f"{number} has placed {placed.ctx.decode()} at {place}")
         for read in ready.reads:
             self.said.append(f"{number} may read {read.ctx.decode()} at {read.index}")
         for failed in ready.dropped:
-            what = f"{failed.ctx.decode()}: {failed.outcome.value}: {failed.why}"
+            what = f"{failed.ctx.decode()}: {failed.outcome.value}: {failed.reason}"
             self.said.append(f"{number} gives up {what}")
 
     def _send(self, messages: Iterable[Message]) -> None:
         for message in messages:
-            lost = self._is_cut(message)
+            lost = self._is_partitioned(message)
             if not lost:
                 self.wires.append(message)
             if not self.quiet:
@@ -189,14 +189,14 @@ class Group:
         persist, install = member.writes.pop(0)
         member.log.save(persist, install)
         member.hard = persist.hard or member.hard
-        member.up.persisted(persist.seq)
-        self._send(persist.then_send)
+        member.up.report_persisted(persist.seq)
+        self._send(persist.send_after)
         if install:
             member.state = install.data.decode().splitlines()
             member.conf = install.meta.conf
             place = say_place(install.meta.term, install.meta.index)
             self.said.append(f"{member.config.id} installs the state of {place}")
-            member.up.applied(install.meta.index)
+            member.up.report_applied(install.meta.index)
 
     def _apply(self, member: Member) -> None:
         entries, member.unapplied = member.unapplied, []
@@ -208,12 +208,12 @@ class Group:
             if entry.kind is EntryKind.NORMAL:
                 self.said.append(f"{member.config.id} applies {line}")
         if entries:
-            member.up.applied(entries[-1].index)
+            member.up.report_applied(entries[-1].index)
 
     def _check(self, member: Member) -> None:
         """Assert that no term has two leaders."""
         node = member.up
-        node.check()
+        node.check_invariants()
         status = node.status()
         if status.role is Role.LEADER:
             first = self._leaders.setdefault(status.term, status.id)
@@ -245,7 +245,7 @@ class Group:
 
     # --- Network ------------------------------------------------------------------------------
 
-    def _is_cut(self, message: Message) -> bool:
+    def _is_partitioned(self, message: Message) -> bool:
         return (message.frm, message.to) in self.cuts
 
     def pairs(self, link: str) -> set[tuple[int, int]]:
@@ -272,7 +272,7 @@ class Group:
 
     def deliver(self, message: Message) -> None:
         """Deliver a message unless its link has been cut since it was sent."""
-        if message.to in self.members and not self._is_cut(message):
+        if message.to in self.members and not self._is_partitioned(message):
             self.do(message.to, lambda node: node.step(message))
 
     def settle(self) -> None:

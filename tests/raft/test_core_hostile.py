@@ -49,11 +49,11 @@ def carry_out(node: Node, log: MemoryLog) -> None:
         ready = node.ready()
         if ready.persist is not None:
             log.save(ready.persist, ready.install)
-            node.persisted(ready.persist.seq)
+            node.report_persisted(ready.persist.seq)
         if ready.install is not None:
-            node.applied(ready.install.meta.index)
+            node.report_applied(ready.install.meta.index)
         if ready.apply:
-            node.applied(ready.apply[-1].index)
+            node.report_applied(ready.apply[-1].index)
 
 
 @given(st.lists(messages | st.sampled_from(("tick", "campaign")), max_size=25))

@@ -10,11 +10,11 @@ from lb.raft.messages import (
     HardState,
     Message,
     MessageType,
-    Persist,
+    PersistRequest,
     SnapMeta,
     Snapshot,
 )
-from lb.raft.state import Ledger
+from lb.raft.state import RaftState
 
 CONF = ConfState(frozenset({1, 2, 3}))
 
@@ -24,20 +24,20 @@ class Disk:
 
     def __init__(self, hard: HardState | None = None, entries: tuple[Entry, ...] = ()) -> None:
         self.view = MemoryLog(entries)
-        self.ledger = Ledger(1, self.view, hard or HardState(1), CONF, writes_max=4)
+        self.ledger = RaftState(1, self.view, hard or HardState(1), CONF, writes_max=4)
 
-    def hand_out(self) -> tuple[tuple[Message, ...], Persist | None]:
-        return self.ledger.outbox.hand_out(self.ledger.hard, self.ledger.log)
+    def hand_out(self) -> tuple[tuple[Message, ...], PersistRequest | None]:
+        return self.ledger.outbox.take_work(self.ledger.hard_state, self.ledger.log)
 
-    def write(self) -> Persist:
+    def write(self) -> PersistRequest:
         """Start a write that completes later."""
         _, persist = self.hand_out()
         assert persist is not None
         return persist
 
-    def end(self, persist: Persist, install: Snapshot | None = None) -> None:
+    def end(self, persist: PersistRequest, install: Snapshot | None = None) -> None:
         self.view.save(persist, install)
-        self.ledger.acknowledge(persist.seq)
+        self.ledger.on_persisted(persist.seq)
 
 
 def entry(index: int, term: int) -> Entry:
@@ -58,7 +58,7 @@ def test_reply_is_sent_with_the_write_it_depends_on() -> None:
     assert not now
     assert persist is not None
     assert persist.must_sync
-    assert [message.log_index for message in persist.then_send] == [1]
+    assert [message.log_index for message in persist.send_after] == [1]
 
 
 def test_repeated_reply_waits_for_the_pending_write() -> None:
@@ -83,7 +83,7 @@ def test_repeated_reply_waits_for_the_pending_write() -> None:
 
 def test_no_message_carries_a_term_that_is_not_on_the_disk() -> None:
     disk = Disk()
-    disk.ledger.adopt(2)
+    disk.ledger.advance_term(2)
     disk.ledger.send(MessageType.HEARTBEAT_REPLY, 2)
     disk.ledger.send(MessageType.PRE_VOTE, 2, term=3)
 
@@ -92,13 +92,13 @@ def test_no_message_carries_a_term_that_is_not_on_the_disk() -> None:
     assert [message.type for message in now] == [MessageType.PRE_VOTE]
     assert persist is not None
     assert persist.hard == HardState(2, 0, 0)
-    assert [message.type for message in persist.then_send] == [MessageType.HEARTBEAT_REPLY]
+    assert [message.type for message in persist.send_after] == [MessageType.HEARTBEAT_REPLY]
 
 
 def test_a_vote_and_its_term_are_one_record() -> None:
     disk = Disk()
-    disk.ledger.adopt(2)
-    disk.ledger.give_vote(3)
+    disk.ledger.advance_term(2)
+    disk.ledger.vote_for(3)
     disk.ledger.send(MessageType.VOTE_REPLY, 3)
 
     assert disk.write().hard == HardState(2, 3, 0)
@@ -108,7 +108,7 @@ def test_commit_index_change_alone_causes_no_write() -> None:
     disk = Disk(entries=(entry(1, 1),))
     disk.ledger.commit_to(1)
 
-    assert not disk.ledger.outbox.has_work(disk.ledger.hard, disk.ledger.log)
+    assert not disk.ledger.outbox.has_work(disk.ledger.hard_state, disk.ledger.log)
     disk.ledger.append((entry(2, 1),))
     assert disk.write().hard == HardState(1, 0, 1)
 
@@ -118,12 +118,12 @@ def test_overwritten_write_makes_nothing_stable() -> None:
     disk = Disk(HardState(1))
     disk.ledger.append((entry(1, 1), entry(2, 1)))
     first = disk.write()
-    disk.ledger.adopt(2)
-    disk.ledger.overwrite_from(2)
+    disk.ledger.advance_term(2)
+    disk.ledger.truncate_from(2)
     disk.ledger.append((entry(2, 2),))
     second = disk.write()
-    disk.ledger.adopt(3)
-    disk.ledger.overwrite_from(2)
+    disk.ledger.advance_term(3)
+    disk.ledger.truncate_from(2)
     disk.ledger.append((entry(2, 1),))  # Another leader resends the same index and term.
     third = disk.write()
 
@@ -137,8 +137,8 @@ def test_overwritten_write_makes_nothing_stable() -> None:
 
 def test_entries_before_a_truncation_stay_stable() -> None:
     disk = Disk(HardState(1), (entry(1, 1), entry(2, 1), entry(3, 1)))
-    disk.ledger.adopt(2)
-    disk.ledger.overwrite_from(3)
+    disk.ledger.advance_term(2)
+    disk.ledger.truncate_from(3)
     disk.ledger.append((entry(3, 2),))
 
     assert disk.ledger.log.stable == 2
@@ -171,7 +171,7 @@ def test_pending_writes_are_limited() -> None:
         disk.write()
     disk.ledger.append((entry(5, 1),))
 
-    assert not disk.ledger.outbox.has_work(disk.ledger.hard, disk.ledger.log)
+    assert not disk.ledger.outbox.has_work(disk.ledger.hard_state, disk.ledger.log)
 
 
 def test_acknowledgement_covers_all_earlier_writes() -> None:
@@ -183,8 +183,8 @@ def test_acknowledgement_covers_all_earlier_writes() -> None:
     for persist in writes:
         disk.view.save(persist)
 
-    disk.ledger.acknowledge(writes[-1].seq)
+    disk.ledger.on_persisted(writes[-1].seq)
 
     assert disk.ledger.log.stable == 3
-    disk.ledger.acknowledge(writes[0].seq)  # A late acknowledgement has no effect.
+    disk.ledger.on_persisted(writes[0].seq)  # A late acknowledgement has no effect.
     assert disk.ledger.log.stable == 3

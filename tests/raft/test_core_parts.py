@@ -10,27 +10,27 @@ from hypothesis import strategies as st
 
 from lb.raft.log import Compacted, Log, MemoryLog, Unavailable
 from lb.raft.membership import (
-    BadChangeError,
+    BadConfChangeError,
     ConfChange,
     MemberChange,
-    Members,
-    conf_after,
-    decode_change,
+    Membership,
+    apply_conf_change,
+    decode_conf_change,
 )
 from lb.raft.messages import (
     CallOutcome,
     ConfState,
-    Dropped,
     Entry,
     EntryKind,
     ProgressState,
+    ProposalDropped,
     SnapMeta,
     Snapshot,
 )
-from lb.raft.pending import Calls
+from lb.raft.pending import PendingCalls
 from lb.raft.progress import Inflights, Progress
-from lb.raft.quorum import Verdict, reached, tally
-from lb.raft.read_index import Read, Reads
+from lb.raft.quorum import VoteResult, quorum_index, tally_votes
+from lb.raft.read_index import ReadIndexQueue, ReadRequest
 
 
 def entries(terms: str, start: int = 1) -> tuple[Entry, ...]:
@@ -61,30 +61,30 @@ def conf(voters: str, learners: str = "") -> ConfState:
 def test_quorum_index(numbers: str, voters: str, index: int) -> None:
     known = {member: int(number) for member, number in enumerate(numbers, 1)}
 
-    assert reached(known, frozenset(map(int, voters))) == index
+    assert quorum_index(known, frozenset(map(int, voters))) == index
 
 
 @pytest.mark.parametrize(
     ("votes", "verdict"),
     [
-        ("y", Verdict.PENDING),
-        ("yy", Verdict.WON),
-        ("nn", Verdict.LOST),
-        ("yn", Verdict.PENDING),
-        ("n--y", Verdict.PENDING),  # 4 has no vote.
-        ("yn-y", Verdict.PENDING),
+        ("y", VoteResult.PENDING),
+        ("yy", VoteResult.WON),
+        ("nn", VoteResult.LOST),
+        ("yn", VoteResult.PENDING),
+        ("n--y", VoteResult.PENDING),  # 4 has no vote.
+        ("yn-y", VoteResult.PENDING),
     ],
 )
-def test_vote_tally_with_three_voters(votes: str, verdict: Verdict) -> None:
+def test_vote_tally_with_three_voters(votes: str, verdict: VoteResult) -> None:
     given_votes = {voter: vote == "y" for voter, vote in enumerate(votes, 1) if vote != "-"}
 
-    assert tally(given_votes, frozenset({1, 2, 3})) is verdict
+    assert tally_votes(given_votes, frozenset({1, 2, 3})) is verdict
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
 def test_quorum_index_is_the_highest_index_on_a_majority(numbers: list[int]) -> None:
     known = dict(enumerate(numbers, 1))
-    index = reached(known, known)
+    index = quorum_index(known, known)
 
     assert sum(number >= index for number in numbers) * 2 > len(numbers)
     assert sum(number > index for number in numbers) * 2 <= len(numbers)
@@ -102,21 +102,21 @@ def test_retained_log_is_bounded_by_count_and_bytes(
 ) -> None:
     log = MemoryLog(entries("111111", 5), Snapshot(SnapMeta(4, 1), b""))
 
-    assert log.before(up_to, count, max_bytes) == place
+    assert log.trailing_start_index(up_to, count, max_bytes) == place
     two = 2 * entries("1")[0].size
-    assert log.before(up_to, 9, two) == max(up_to - 2, 4)
+    assert log.trailing_start_index(up_to, 9, two) == max(up_to - 2, 4)
 
 
 def test_unstable_tail_overrides_entries_on_disk() -> None:
     log = Log(MemoryLog(entries("1112")))
-    log.cut(3)
+    log.truncate_from(3)
     log.append(entries("33", start=3))
 
     assert [log.term(index) for index in range(5)] == [0, 1, 1, 3, 3]
     assert (log.last, log.last_term, log.stable) == (4, 3, 2)
     assert [entry.term for entry in log.entries(1, 5, 1000)] == [1, 1, 3, 3]
-    assert log.hand_out() == entries("33", start=3)
-    assert not log.hand_out()
+    assert log.take_entries_to_persist() == entries("33", start=3)
+    assert not log.take_entries_to_persist()
     with pytest.raises(Unavailable):
         log.term(5)
 
@@ -163,14 +163,14 @@ def test_compaction_keeps_only_the_term_of_the_snapshot_index() -> None:
 def test_last_possible_matching_index_is_found(
     terms: str, index: int, term: int, place: tuple[int, int]
 ) -> None:
-    assert Log(MemoryLog(entries(terms))).last_at_most(index, term) == place
+    assert Log(MemoryLog(entries(terms))).find_conflict_by_term(index, term) == place
 
 
 def test_a_candidate_needs_the_later_term_or_then_the_longer_log() -> None:
     log = Log(MemoryLog(entries("122")))
 
     assert [
-        log.as_complete_as(index, term) for index, term in ((3, 2), (4, 2), (1, 3), (2, 2), (9, 1))
+        log.is_up_to_date(index, term) for index, term in ((3, 2), (4, 2), (1, 3), (2, 2), (9, 1))
     ] == [True, True, True, False, False]
 
 
@@ -184,35 +184,35 @@ def progress(last: int = 10) -> Progress:
 def test_rejection_counts_only_for_the_outstanding_probe() -> None:
     peer = progress()
 
-    assert not peer.refuse(rejected=7, hint=3)  # The probe was for index 10.
-    assert peer.refuse(rejected=10, hint=3)
+    assert not peer.on_append_rejected(rejected=7, hint=3)  # The probe was for index 10.
+    assert peer.on_append_rejected(rejected=10, hint=3)
     assert peer.next == 4
-    assert not peer.refuse(rejected=10, hint=1)  # A duplicate rejection.
+    assert not peer.on_append_rejected(rejected=10, hint=1)  # A duplicate rejection.
     assert peer.next == 4
 
 
 def test_acknowledged_entries_are_never_probed_again() -> None:
     peer = progress()
-    assert peer.acknowledge(5)
+    assert peer.on_append_accepted(5)
     peer.become_replicate()
-    peer.sent(entries("11", start=6))
+    peer.on_entries_sent(entries("11", start=6))
 
-    assert not peer.acknowledge(4)
-    assert not peer.refuse(rejected=5, hint=0)
-    assert peer.refuse(rejected=7, hint=0)
+    assert not peer.on_append_accepted(4)
+    assert not peer.on_append_rejected(rejected=5, hint=0)
+    assert peer.on_append_rejected(rejected=7, hint=0)
     assert (peer.state, peer.match, peer.next) == (ProgressState.PROBE, 5, 6)
 
 
 def test_full_window_pauses_until_an_acknowledgement() -> None:
     peer = progress(last=0)
-    peer.acknowledge(0)
+    peer.on_append_accepted(0)
     peer.become_replicate()
 
     paused = []
     for index in (1, 2):
-        peer.sent(entries("1", start=index))
+        peer.on_entries_sent(entries("1", start=index))
         paused.append(peer.paused)
-    assert peer.acknowledge(1)
+    assert peer.on_append_accepted(1)
     paused.append(peer.paused)
 
     assert paused == [False, True, False]
@@ -221,13 +221,13 @@ def test_full_window_pauses_until_an_acknowledgement() -> None:
 
 def test_a_learner_keeps_up_when_a_round_is_short() -> None:
     peer = progress(last=10)
-    assert not peer.keeps_up(patience=10)
-    peer.acknowledge(10)
-    peer.count_round(last=50, now=30)
-    assert not peer.keeps_up(patience=10)  # The first round took 30 ticks.
-    peer.acknowledge(50)
-    peer.count_round(last=55, now=35)
-    assert peer.keeps_up(patience=10)
+    assert not peer.is_caught_up(timeout_ticks=10)
+    peer.on_append_accepted(10)
+    peer.update_catch_up_round(last=50, now=30)
+    assert not peer.is_caught_up(timeout_ticks=10)  # The first round took 30 ticks.
+    peer.on_append_accepted(50)
+    peer.update_catch_up_round(last=55, now=35)
+    assert peer.is_caught_up(timeout_ticks=10)
 
 
 # --- Members ----------------------------------------------------------------------------------
@@ -251,106 +251,106 @@ def test_membership_changes_are_validated(
     before: ConfState, what: MemberChange, member: int, after: ConfState | None
 ) -> None:
     data = ConfChange(what, member, b"name").encode()
-    assert decode_change(data) == ConfChange(what, member, b"name")
+    assert decode_conf_change(data) == ConfChange(what, member, b"name")
 
     if after is None:
-        with pytest.raises(BadChangeError):
-            conf_after(before, data)
+        with pytest.raises(BadConfChangeError):
+            apply_conf_change(before, data)
     else:
-        assert conf_after(before, data) == after
+        assert apply_conf_change(before, data) == after
 
 
 def test_membership_follows_the_log_after_truncation() -> None:
     add = ConfChange(MemberChange.ADD_LEARNER, 4).encode()
     promote = ConfChange(MemberChange.PROMOTE, 4).encode()
-    members = Members(0, conf("123"))
+    members = Membership(0, conf("123"))
     members.append((Entry(3, 1, EntryKind.CONF, add), Entry(5, 1, EntryKind.CONF, promote)))
 
-    assert (members.in_force, members.changed_at) == (conf("1234"), 5)
-    assert [members.at(index) for index in (2, 3, 9)] == [
+    assert (members.active, members.last_change_index) == (conf("1234"), 5)
+    assert [members.conf_at(index) for index in (2, 3, 9)] == [
         conf("123"),
         conf("123", "4"),
         conf("1234"),
     ]
-    members.cut(5)
-    assert members.in_force == conf("123", "4")
-    members.cut(1)
-    assert members.in_force == conf("123")
+    members.truncate_from(5)
+    assert members.active == conf("123", "4")
+    members.truncate_from(1)
+    assert members.active == conf("123")
 
 
 def test_removed_member_may_campaign_until_removal_commits() -> None:
-    members = Members(0, conf("12"))
+    members = Membership(0, conf("12"))
     members.append((Entry(3, 1, EntryKind.CONF, ConfChange(MemberChange.REMOVE, 2).encode()),))
 
-    assert members.may_campaign(2, commit=2)
-    assert not members.may_campaign(2, commit=3)
-    assert not members.may_campaign(9, commit=2)
+    assert members.can_campaign(2, commit=2)
+    assert not members.can_campaign(2, commit=3)
+    assert not members.can_campaign(9, commit=2)
 
 
 # --- Calls and reads --------------------------------------------------------------------------
 
 
 def test_every_call_completes() -> None:
-    calls = Calls(calls_max=4, rng=random.Random(1))
-    proposal = calls.forward(b"p", is_read=False, until=10)
-    calls.forward(b"q", is_read=False, until=10)
-    read = calls.forward(b"r", is_read=True, until=10)
-    calls.forward(b"s", is_read=True, until=20)
-    with pytest.raises(Dropped):
-        calls.check_room()
+    calls = PendingCalls(calls_max=4, rng=random.Random(1))
+    proposal = calls.track_forwarded(b"p", is_read=False, deadline=10)
+    calls.track_forwarded(b"q", is_read=False, deadline=10)
+    read = calls.track_forwarded(b"r", is_read=True, deadline=10)
+    calls.track_forwarded(b"s", is_read=True, deadline=20)
+    with pytest.raises(ProposalDropped):
+        calls.check_capacity()
 
-    assert calls.answered(proposal, is_read=True) is None
-    assert calls.answered(proposal, is_read=False) == b"p"
-    assert calls.answered(proposal, is_read=False) is None
-    calls.place(b"p", 7, 2)
-    calls.expire(10)
-    calls.fail_all(commit=6, why="the term is over")
-    assert calls.answered(read, is_read=True) is None
+    assert calls.pop_forwarded(proposal, is_read=True) is None
+    assert calls.pop_forwarded(proposal, is_read=False) == b"p"
+    assert calls.pop_forwarded(proposal, is_read=False) is None
+    calls.record_position(b"p", 7, 2)
+    calls.fail_expired(10)
+    calls.fail_all(commit=6, reason="the term is over")
+    assert calls.pop_forwarded(read, is_read=True) is None
 
-    _, _, failed = calls.take(applied=6)
+    _, _, failed = calls.take_results(applied=6)
     assert [(one.ctx, one.outcome) for one in failed] == [
         (b"q", CallOutcome.UNKNOWN),
-        (b"r", CallOutcome.NOT_DONE),
-        (b"s", CallOutcome.NOT_DONE),
+        (b"r", CallOutcome.NOT_APPLIED),
+        (b"s", CallOutcome.NOT_APPLIED),
         (b"p", CallOutcome.UNKNOWN),
     ]
 
 
 def test_committed_proposal_is_no_longer_reported_as_unknown() -> None:
-    calls = Calls(calls_max=4, rng=random.Random(1))
-    calls.place(b"p", 7, 2)
-    calls.place(b"q", 8, 2)
-    calls.fail_all(commit=7, why="the term is over")
+    calls = PendingCalls(calls_max=4, rng=random.Random(1))
+    calls.record_position(b"p", 7, 2)
+    calls.record_position(b"q", 8, 2)
+    calls.fail_all(commit=7, reason="the term is over")
 
-    placed, _, failed = calls.take(applied=0)
+    placed, _, failed = calls.take_results(applied=0)
     assert [one.ctx for one in placed] == [b"p", b"q"]
     assert [one.ctx for one in failed] == [b"q"]
 
 
 def test_a_read_waits_until_its_index_is_applied() -> None:
-    calls = Calls(calls_max=4, rng=random.Random(1))
-    calls.confirm(b"r", 5)
+    calls = PendingCalls(calls_max=4, rng=random.Random(1))
+    calls.confirm_read(b"r", 5)
 
-    assert not calls.has_news(4)
-    assert calls.take(4)[1] == ()
-    assert calls.has_news(5)
-    assert [read.ctx for read in calls.take(5)[1]] == [b"r"]
+    assert not calls.has_results(4)
+    assert calls.take_results(4)[1] == ()
+    assert calls.has_results(5)
+    assert [read.ctx for read in calls.take_results(5)[1]] == [b"r"]
 
 
 def test_a_reply_to_an_older_round_confirms_no_newer_read() -> None:
-    reads = Reads(calls_max=3)
+    reads = ReadIndexQueue(calls_max=3)
     voters = {1, 2, 3}
-    assert reads.ask(Read(1, b"a"))
+    assert reads.enqueue(ReadRequest(1, b"a"))
     reads.begin_round(commit=5)
-    assert reads.ask(Read(1, b"b"))
+    assert reads.enqueue(ReadRequest(1, b"b"))
     reads.begin_round(commit=6)
-    assert reads.ask(Read(1, b"c"))
-    assert not reads.ask(Read(1, b"d"))  # Too many.
+    assert reads.enqueue(ReadRequest(1, b"c"))
+    assert not reads.enqueue(ReadRequest(1, b"d"))  # Too many.
 
     assert reads.acknowledge(2, 1)
     assert not reads.acknowledge(2, 1)
     assert not reads.acknowledge(2, 3)  # That round has not been sent yet.
-    assert reads.confirmed(1, voters) == [(Read(1, b"a"), 5)]
+    assert reads.pop_confirmed(1, voters) == [(ReadRequest(1, b"a"), 5)]
     assert reads.acknowledge(3, 2)
-    assert reads.confirmed(1, voters) == [(Read(1, b"b"), 6)]
-    assert reads.give_up() == [Read(1, b"c")]
+    assert reads.pop_confirmed(1, voters) == [(ReadRequest(1, b"b"), 6)]
+    assert reads.pop_all() == [ReadRequest(1, b"c")]

@@ -11,18 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, SnapMeta
-from lb.storage.log_store import Sizes
+from lb.storage.log_store import PreallocSizes
 from lb.storage.wal import (
-    FRAME_HEAD,
+    FRAME_HEADER_BYTES,
     SECTOR,
-    DamagedLog,
+    ChainLink,
+    CorruptLog,
     Frame,
-    Identity,
-    Link,
-    Mark,
+    LogIdentity,
     Record,
-    Replay,
     SegmentHeader,
+    SnapshotMark,
+    WalReplay,
     checksum,
     decode_records,
     encode_frame,
@@ -54,7 +54,7 @@ RECORDS = st.one_of(
     st.builds(HardState, NUMBERS, NUMBERS, NUMBERS),
     st.builds(Entry, NUMBERS, NUMBERS, st.sampled_from(list(EntryKind)), st.binary(max_size=600)),
     st.builds(
-        Mark,
+        SnapshotMark,
         st.builds(SnapMeta, NUMBERS, NUMBERS, st.builds(ConfState, IDS, IDS)),
         st.booleans(),
     ),
@@ -94,8 +94,8 @@ def test_records_round_trip(records: list[Record]) -> None:
 
 @given(st.lists(st.lists(RECORDS, min_size=1, max_size=4), max_size=5))
 def test_frames_round_trip(frames: list[list[Record]]) -> None:
-    header = SegmentHeader(GROUP, 3, 64 * SECTOR, 5, Link(8, 99))
-    data, link = header.encode(), header.before
+    header = SegmentHeader(GROUP, 3, 64 * SECTOR, 5, ChainLink(8, 99))
+    data, link = header.encode(), header.previous
     for records in frames:
         frame, link = encode_frame(header.salt, link, records)
         assert len(frame) % SECTOR == 0
@@ -199,7 +199,7 @@ def test_torn_segment_opening_is_rewritten() -> None:
     before = read_back(disk)
     reopened(disk)
 
-    assert isinstance(frames_of(disk)[0].records[0], Mark)
+    assert isinstance(frames_of(disk)[0].records[0], SnapshotMark)
     assert read_back(disk).hard == before.hard
 
 
@@ -218,7 +218,7 @@ def test_any_flipped_byte_is_reported_at_its_offset() -> None:
         for mask in (0x01, 0x80, 0xFF):
             data = bytearray(whole)
             data[offset] ^= mask
-            with pytest.raises(DamagedLog) as caught:
+            with pytest.raises(CorruptLog) as caught:
                 read_segment(name, bytes(data), None, last=True)
             start = max(at for at in starts if at <= offset)
             assert caught.value.offset == start or (start == 0 and offset < SECTOR)
@@ -240,7 +240,7 @@ def test_a_sector_missing_with_whole_frames_behind_it_is_damage(which: int) -> N
     data = disk.read(name)
     disk.put(name, data[:offset] + bytes(SECTOR) + data[offset + SECTOR :])
 
-    with pytest.raises(DamagedLog, match=f"byte {offset}: .* but a later Raft log record"):
+    with pytest.raises(CorruptLog, match=f"byte {offset}: .* but a later Raft log record"):
         read_back(disk)
 
 
@@ -249,7 +249,7 @@ def test_flipped_length_is_not_mistaken_for_truncation() -> None:
     name = segments(disk)[-1]
     disk.flip(name, frames_of(disk)[-1].offset + 6, 0x40)  # Adds 4 MiB to the length.
 
-    with pytest.raises(DamagedLog, match="header checksum mismatch"):
+    with pytest.raises(CorruptLog, match="header checksum mismatch"):
         read_back(disk)
 
 
@@ -267,7 +267,7 @@ def test_only_the_last_segment_may_be_torn() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset + SECTOR)
 
-    with pytest.raises(DamagedLog, match="but later Raft log files exist"):
+    with pytest.raises(CorruptLog, match="but later Raft log files exist"):
         read_back(disk)
 
 
@@ -276,7 +276,7 @@ def test_a_missing_segment_is_damage(missing: int) -> None:
     disk = many_segments()
     disk.unlink(segments(disk)[missing])
 
-    with pytest.raises(DamagedLog, match="missing"):
+    with pytest.raises(CorruptLog, match="missing"):
         read_back(disk)
 
 
@@ -286,7 +286,7 @@ def test_a_segment_that_lost_its_last_frame_whole_is_damage() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset)
 
-    with pytest.raises(DamagedLog, match="continues from record"):
+    with pytest.raises(CorruptLog, match="continues from record"):
         read_back(disk)
 
 
@@ -294,12 +294,12 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
     disk, other = many_segments(), many_segments()
     first, second = segments(disk)[:2]
     disk.put(second, other.read(first))
-    with pytest.raises(DamagedLog, match="the header identifies the file as segment 1"):
+    with pytest.raises(CorruptLog, match="the header identifies the file as segment 1"):
         read_back(disk)
 
-    header = SegmentHeader(Identity(b"another group's!", 7), 2, 8192, 1, Link(0, 0))
+    header = SegmentHeader(LogIdentity(b"another group's!", 7), 2, 8192, 1, ChainLink(0, 0))
     disk.put(second, header.encode())
-    with pytest.raises(DamagedLog, match="different member or cluster"):
+    with pytest.raises(CorruptLog, match="different member or cluster"):
         read_back(disk)
 
 
@@ -310,23 +310,23 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
         (b"not a log".ljust(SECTOR), "is not a Raft log file"),
         (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "has format 9.1"),
         (
-            SegmentHeader(GROUP, 1, SECTOR, 1, Link(0, 0)).encode() + b"more",
+            SegmentHeader(GROUP, 1, SECTOR, 1, ChainLink(0, 0)).encode() + b"more",
             "larger than its original size",
         ),
     ],
 )
 def test_invalid_segment_files_are_rejected(data: bytes, why: str) -> None:
-    with pytest.raises(DamagedLog, match=why):
+    with pytest.raises(CorruptLog, match=why):
         read_segment(segment_name(1), data, None, last=True)
 
 
 def test_the_frames_before_damage_can_still_be_shown() -> None:
     disk = three_frames()
     name = segments(disk)[-1]
-    disk.flip(name, frames_of(disk)[2].offset + FRAME_HEAD)
+    disk.flip(name, frames_of(disk)[2].offset + FRAME_HEADER_BYTES)
     segment = open_segment(name, disk.read(name), None)
 
-    with pytest.raises(DamagedLog):
+    with pytest.raises(CorruptLog):
         read_frames(segment, disk.read(name), last=True)
 
     assert [frame.seq for frame in segment.frames] == [1, 2]
@@ -334,9 +334,9 @@ def test_the_frames_before_damage_can_still_be_shown() -> None:
 
 @given(st.binary(max_size=3000))
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
-    header = SegmentHeader(GROUP, 1, 8 * SECTOR, 1, Link(0, 0)).encode()
+    header = SegmentHeader(GROUP, 1, 8 * SECTOR, 1, ChainLink(0, 0)).encode()
     for found in (data, header + data):
-        with contextlib.suppress(DamagedLog):
+        with contextlib.suppress(CorruptLog):
             read_segment(segment_name(1), found[: 8 * SECTOR], None, last=True)
 
 
@@ -350,15 +350,15 @@ def test_any_body_is_read_or_refused(body: bytes) -> None:
 # --- Replay -----------------------------------------------------------------------------------
 
 
-def replayed(*records: Record) -> Replay:
-    replay = Replay()
-    for record in (Mark(SnapMeta(0, 0, CONF), False), HardState(1, 0, 0), *records):
-        replay.take(record)
+def replayed(*records: Record) -> WalReplay:
+    replay = WalReplay()
+    for record in (SnapshotMark(SnapMeta(0, 0, CONF), False), HardState(1, 0, 0), *records):
+        replay.apply_record(record)
     return replay
 
 
-def mark(index: int, term: int, restart: bool = False) -> Mark:
-    return Mark(SnapMeta(index, term, CONF), restart)
+def mark(index: int, term: int, restart: bool = False) -> SnapshotMark:
+    return SnapshotMark(SnapMeta(index, term, CONF), restart)
 
 
 def test_entry_replaces_its_index_and_all_later_entries() -> None:
@@ -405,7 +405,7 @@ def test_invalid_record_sequence_is_rejected(records: list[Record], why: str) ->
 
 def test_missing_vote_and_term_record_is_an_error() -> None:
     with pytest.raises(ValueError, match="missing its leader election state"):
-        Replay().finish()
+        WalReplay().finish()
 
 
 def test_a_large_frame_gets_a_segment_of_its_own_size() -> None:
@@ -413,4 +413,4 @@ def test_a_large_frame_gets_a_segment_of_its_own_size() -> None:
     big = b"big" * 10_000
     new_log(disk, persist(entry(1)), persist(entry(2, data=big)), persist(entry(3))).close()
 
-    assert reopened(disk, Sizes(8 << 10, 0)).entries[1].data == big
+    assert reopened(disk, PreallocSizes(8 << 10, 0)).entries[1].data == big

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from google_crc32c import value as crc32c
 
-from lb.raft.membership import decode_change
+from lb.raft.membership import decode_conf_change
 from lb.raft.messages import (
     TRANSFER,
     ConfState,
@@ -56,8 +56,8 @@ def say_what(entry: Entry) -> str:
         case EntryKind.NOOP:
             return "noop"
         case EntryKind.CONF:
-            change = decode_change(entry.data)
-            return f"{change.what.name.lower().replace('_', '-')}-{change.member}"
+            change = decode_conf_change(entry.data)
+            return f"{change.kind.name.lower().replace('_', '-')}-{change.member}"
         case EntryKind.NORMAL:
             return entry.data.decode()
 

@@ -207,7 +207,7 @@ class Script:
 
     def do_transfer(self, number: str, to: str) -> None:
         """Ask a member to transfer leadership."""
-        self.group.ask(int(number), lambda node: node.transfer(int(to)))
+        self.group.ask(int(number), lambda node: node.transfer_leadership(int(to)))
 
     def do_conf(self, number: str, what: str, whom: str) -> None:
         """Propose a change of members: `conf 1 add-learner 4`, `promote`, `remove`."""
@@ -223,7 +223,7 @@ class Script:
 
     def do_gone(self, number: str, peer: str) -> None:
         """Report that a peer's process has exited."""
-        self.group.do(int(number), lambda node: node.report_gone(int(peer)))
+        self.group.do(int(number), lambda node: node.report_peer_exited(int(peer)))
 
     # --- Inspection ---------------------------------------------------------------------------
 
@@ -258,7 +258,7 @@ class Script:
                 hard = persist.hard
                 vote = f"term={hard.term} vote={hard.vote} " if hard else ""
                 lines.append(f"{number} writes {vote}[{say_entries(persist.entries)}]")
-                lines += [f"  then {say_message(message)}" for message in persist.then_send]
+                lines += [f"  then {say_message(message)}" for message in persist.send_after]
         return lines or ["nothing"]
 
     def say_progress(self) -> list[str]:

@@ -63,9 +63,9 @@ def page() -> str:
         short = name.removeprefix("lb_")
         title = next(title for title, prefixes in SECTIONS.items() if short.startswith(prefixes))
         labels = code_list(family.labels) or "-"
-        rows[title].append(f"| `{name}` | {family.kind} | {labels} | {family.meaning} |\n")
+        rows[title].append(f"| `{name}` | {family.kind} | {labels} | {family.help} |\n")
     process = [
-        f"| `{each.name}` | {each.kind} | - | {each.meaning} |\n"
+        f"| `{each.name}` | {each.kind} | - | {each.help} |\n"
         for each in standard_metrics("")
         if each.name not in FAMILIES
     ]

@@ -12,7 +12,7 @@ from types import ModuleType
 
 import lb.plugin
 import lb.testing
-from lb.plugin import config_types as kinds
+from lb.plugin import config_types
 
 PAGE = Path(__file__).parents[2] / "docs/reference/plugin-api.md"
 INTRODUCTION = """\
@@ -30,7 +30,7 @@ def page() -> str:
     for module in (lb.plugin, lb.testing):
         blocks += [f"## `{module.__name__}`", *_exports(module)]
     blocks += ["## Setting types", "Use these types from `lb.plugin` for the fields of `Config`."]
-    blocks.append("\n".join(_attributes(ast.parse(inspect.getsource(kinds)).body)))
+    blocks.append("\n".join(_attributes(ast.parse(inspect.getsource(config_types)).body)))
     return "\n\n".join(blocks) + "\n"
 
 

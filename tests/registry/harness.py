@@ -7,37 +7,37 @@ from collections.abc import Mapping
 from typing import Any
 
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Code,
+    BackendFields,
     Command,
-    Fields,
+    FileBackend,
     Outcome,
     PatchBackend,
     PatchUpstream,
     PutBackend,
+    RefusalCode,
     Registry,
     RemoveBackend,
     Reply,
-    Said,
     UpstreamEntry,
     apply,
-    registry_from_plain,
-    to_plain,
+    registry_from_dict,
+    to_dict,
 )
-from lb.registry.revision_bump import LEAP
-from lb.registry.timed_changes import Intent, IntentClock, intents
+from lb.registry.revision_bump import REVISION_BUMP
+from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
-BY = By(token="ops", member="a", source="api", note="why not")
+BY = Actor(token="ops", member="a", source="api", note="why not")
 BASE: dict[str, Any] = {"upstream": "app", "by": BY, "at": 1_000.5}
 
 
-def put(key: str, fields: Fields | None = None, **more: Any) -> PutBackend:
-    return PutBackend(key=key, fields=fields or Fields(), **BASE | more)
+def put(key: str, fields: BackendFields | None = None, **more: Any) -> PutBackend:
+    return PutBackend(key=key, fields=fields or BackendFields(), **BASE | more)
 
 
-def patch(key: str, fields: Fields, **more: Any) -> PatchBackend:
+def patch(key: str, fields: BackendFields, **more: Any) -> PatchBackend:
     return PatchBackend(key=key, fields=fields, **BASE | more)
 
 
@@ -45,18 +45,18 @@ def remove(key: str, **more: Any) -> RemoveBackend:
     return RemoveBackend(key=key, **BASE | more)
 
 
-def edit(edits: Mapping[str, Fields | None], **more: Any) -> PatchUpstream:
+def edit(edits: Mapping[str, BackendFields | None], **more: Any) -> PatchUpstream:
     return PatchUpstream(edits=tuple(edits.items()), **BASE | more)
 
 
 def first_file(*addresses: str, **more: Any) -> ApplyFile:
-    said = tuple(map(Said, addresses))
+    said = tuple(map(FileBackend, addresses))
     return ApplyFile(remembered=None, said=said, **BASE | more)
 
 
 def with_backends(*addresses: str) -> Registry:
     """A registry at revision 1 whose upstream `app` came from a file."""
-    return done(Registry("0" * 32), first_file(*addresses))
+    return apply_accepted(Registry("0" * 32), first_file(*addresses))
 
 
 def run(registry: Registry, *commands: Command) -> tuple[Registry, Reply]:
@@ -69,7 +69,7 @@ def run(registry: Registry, *commands: Command) -> tuple[Registry, Reply]:
     return registry, replies[-1]
 
 
-def done(registry: Registry, *commands: Command) -> Registry:
+def apply_accepted(registry: Registry, *commands: Command) -> Registry:
     """Apply the commands and assert that none is refused."""
     for command in commands:
         registry, reply = run(registry, command)
@@ -77,12 +77,12 @@ def done(registry: Registry, *commands: Command) -> Registry:
     return registry
 
 
-def intents_due(registry: Registry, wall: float) -> tuple[Intent, ...]:
+def intents_due(registry: Registry, wall: float) -> tuple[Override, ...]:
     """Return the expired overrides as seen by a leader that did not observe them being set."""
-    return IntentClock().due(intents(registry), 0.0, wall)
+    return OverrideTimers().expired_overrides(iter_overrides(registry), 0.0, wall)
 
 
-def refused(registry: Registry, command: Command) -> Code:
+def refusal_code(registry: Registry, command: Command) -> RefusalCode:
     after, reply = run(registry, command)
     assert reply.refusal is not None, reply
     assert (after.upstreams, after.revision) == (registry.upstreams, registry.revision)
@@ -93,9 +93,9 @@ def check(before: Registry, after: Registry, reply: Reply) -> None:
     """Assert the invariants that hold after every command."""
     assert reply.revision == after.revision or reply.repeated
     raised = after.revision - before.revision
-    assert raised in (0, 1) or raised >= LEAP  # See `renumbering`.
+    assert raised in (0, 1) or raised >= REVISION_BUMP  # See `renumbering`.
     assert (reply.refusal is not None) == (reply.outcome is Outcome.REFUSED)
-    assert registry_from_plain(through_json(to_plain(after))) == after
+    assert registry_from_dict(json_round_trip(to_dict(after))) == after
     for entry in after.upstreams.values():
         assert entry.revision <= after.revision
         for key, backend in entry.backends.items():
@@ -103,7 +103,7 @@ def check(before: Registry, after: Registry, reply: Reply) -> None:
             assert backend.revision <= entry.revision
 
 
-def through_json(plain: Any) -> Any:
+def json_round_trip(plain: Any) -> Any:
     return json.loads(json.dumps(plain))
 
 
@@ -111,8 +111,8 @@ def app(registry: Registry) -> UpstreamEntry:
     return registry.upstreams["app"]
 
 
-def refused_quickly(registry: Registry, command: Command) -> Code:
-    """Like `refused`, but without serializing a large registry."""
+def refusal_code_fast(registry: Registry, command: Command) -> RefusalCode:
+    """Like `refusal_code`, but without serializing a large registry."""
     after, reply = apply(registry, command)
     assert after is registry
     assert reply.refusal

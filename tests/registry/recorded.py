@@ -14,37 +14,37 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
-from lb.control.backend_sync import Remembered
+from lb.control.backend_sync import AppliedRecord
 from lb.registry import (
+    AcquireLock,
+    Actor,
+    BackendFields,
     BlockClient,
-    By,
     Command,
-    Fields,
     Registry,
     SetSplit,
-    TakeLock,
     apply,
-    command_from_plain,
-    command_to_plain,
+    command_from_dict,
+    command_to_dict,
     state_hash,
-    to_plain,
-    whole_plain,
+    to_dict,
+    to_full_dict,
 )
 from lb.registry.commands import COMMANDS
-from lb.registry.idempotency import Answers, RecordedAnswer
-from registry.harness import A, B, first_file, patch, put, remove, through_json
+from lb.registry.idempotency import IdempotencyCache, RecordedResult
+from registry.harness import A, B, first_file, json_round_trip, patch, put, remove
 
 FILE = Path(__file__).with_name("recorded.json")
-ABOUT: dict[str, Any] = {"by": By("ops", "a"), "at": 2_000.0}
+ABOUT: dict[str, Any] = {"by": Actor("ops", "a"), "at": 2_000.0}
 COURSE: tuple[Command, ...] = (
     first_file(A, B),
-    put("web-1", Fields(address="web-1.example:80", ttl=15.0), idempotency_key="first"),
-    patch(A, Fields(weight=3, labels={"zone": "é"})),
-    patch(B, Fields(backup=True), lasts=60.0),
+    put("web-1", BackendFields(address="web-1.example:80", ttl=15.0), idempotency_key="first"),
+    patch(A, BackendFields(weight=3, labels={"zone": "é"})),
+    patch(B, BackendFields(backup=True), lasts=60.0),
     remove(A),
     SetSplit(route="r", shares=(("app", 0.25), ("next", 0.75)), **ABOUT),
     BlockClient(client="203.0.113.7", lasts=600.0, **ABOUT),
-    TakeLock(lock="x", owner="o", ttl=30.0, idempotency_key="l", **ABOUT),
+    AcquireLock(lock="x", owner="o", ttl=30.0, idempotency_key="l", **ABOUT),
 )
 
 
@@ -60,7 +60,7 @@ def kinds() -> dict[str, type]:
             for each in fields(hint):
                 look_into(get_type_hints(hint, include_extras=True)[each.name])
 
-    for kind in (Registry, RecordedAnswer, Remembered, *COMMANDS.values()):
+    for kind in (Registry, RecordedResult, AppliedRecord, *COMMANDS.values()):
         look_into(kind)
     return dict(sorted(found.items()))
 
@@ -80,8 +80,8 @@ def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR091
         return {name: sample(inside[1], name)}
     if is_dataclass(hint) and isinstance(hint, type):
         return largest(hint)
-    if hint is Answers:
-        return Answers().with_answer("a key", largest(RecordedAnswer))
+    if hint is IdempotencyCache:
+        return IdempotencyCache().with_result("a key", largest(RecordedResult))
     words = inside if origin is Literal else hint if hasattr(hint, "__members__") else ()
     if words := [each for each in words if each != default]:
         return words[-1]
@@ -105,7 +105,7 @@ def defaults(kind: type) -> dict[str, Any]:
         for each in fields(kind)
         if (each.default, each.default_factory) == (MISSING, MISSING)
     }
-    plain = whole_plain(kind(**{name: given[name] for name in bare}))
+    plain = to_full_dict(kind(**{name: given[name] for name in bare}))
     return {name: each for name, each in plain.items() if name not in bare}
 
 
@@ -113,18 +113,18 @@ def course(commands: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Apply commands and yield a record of the state after each."""
     registry = Registry("0" * 32)
     for plain in commands:
-        registry, reply = apply(registry, command_from_plain(plain), term=1)
+        registry, reply = apply(registry, command_from_dict(plain), term=1)
         assert reply.refusal is None, reply.refusal
         yield {"command": plain, "state": state_hash(registry)}
 
 
 def now() -> dict[str, Any]:
     """Return the current value of everything that is recorded."""
-    said: dict[str, Any] = through_json(
+    said: dict[str, Any] = json_round_trip(
         {
-            "values": {name: to_plain(largest(kind)) for name, kind in kinds().items()},
+            "values": {name: to_dict(largest(kind)) for name, kind in kinds().items()},
             "defaults": {name: defaults(kind) for name, kind in kinds().items()},
-            "course": list(course([command_to_plain(each) for each in COURSE])),
+            "course": list(course([command_to_dict(each) for each in COURSE])),
         }
     )
     return said

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lb.registry import BlockClient, By, Registry
-from lb.registry.blocks import BLOCK_SECONDS_MAX, BLOCKS_MAX
-from lb.registry.commands import Code
-from registry.harness import done, refused, refused_quickly
+from lb.registry import Actor, BlockClient, Registry
+from lb.registry.blocks import BLOCK_MAX_S, BLOCKS_MAX
+from lb.registry.commands import RefusalCode
+from registry.harness import apply_accepted, refusal_code, refusal_code_fast
 
-BY = By(token="ops", member="a", note="scraper")
+BY = Actor(token="ops", member="a", note="scraper")
 
 
 def block(client: str, lasts: float, at: float = 1000.0) -> BlockClient:
@@ -21,38 +21,38 @@ def until(registry: Registry) -> dict[str, float]:
 
 
 def test_latest_block_wins_and_expired_blocks_are_dropped() -> None:
-    registry = done(Registry("g"), block("192.0.2.1", 60), block("2001:db8::/64", 600))
+    registry = apply_accepted(Registry("g"), block("192.0.2.1", 60), block("2001:db8::/64", 600))
     assert until(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1600}
     assert registry.blocks["192.0.2.1"].changed.by == BY
 
-    registry = done(registry, block("2001:db8::/64", 30))
+    registry = apply_accepted(registry, block("2001:db8::/64", 30))
     assert until(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1030}
 
-    registry = done(registry, block("192.0.2.2", 60, at=1060.0))
+    registry = apply_accepted(registry, block("192.0.2.2", 60, at=1060.0))
     assert until(registry) == {"192.0.2.2": 1120}
 
-    assert until(done(registry, block("192.0.2.2", 0, at=1061.0))) == {}
+    assert until(apply_accepted(registry, block("192.0.2.2", 0, at=1061.0))) == {}
 
 
 @pytest.mark.parametrize(
     ("client", "lasts", "code"),
     [
-        ("192.0.2.1", 0, Code.NOT_FOUND),
-        ("192.0.2.1", -1, Code.INVALID),
-        ("192.0.2.1", float("nan"), Code.INVALID),
-        ("192.0.2.1", BLOCK_SECONDS_MAX + 1, Code.INVALID),
-        ("example.com", 60, Code.INVALID),
-        ("", 60, Code.INVALID),
-        ("1" * 10_000, 60, Code.INVALID),
+        ("192.0.2.1", 0, RefusalCode.NOT_FOUND),
+        ("192.0.2.1", -1, RefusalCode.INVALID),
+        ("192.0.2.1", float("nan"), RefusalCode.INVALID),
+        ("192.0.2.1", BLOCK_MAX_S + 1, RefusalCode.INVALID),
+        ("example.com", 60, RefusalCode.INVALID),
+        ("", 60, RefusalCode.INVALID),
+        ("1" * 10_000, 60, RefusalCode.INVALID),
     ],
 )
-def test_invalid_block_is_refused(client: str, lasts: float, code: Code) -> None:
-    assert refused(Registry("g"), block(client, lasts)) is code
+def test_invalid_block_is_refused(client: str, lasts: float, code: RefusalCode) -> None:
+    assert refusal_code(Registry("g"), block(client, lasts)) is code
 
 
 def test_number_of_blocks_is_limited() -> None:
-    first = done(Registry("g"), block("10.0.0.1", 60)).blocks["10.0.0.1"]
+    first = apply_accepted(Registry("g"), block("10.0.0.1", 60)).blocks["10.0.0.1"]
     full = Registry("g", blocks={f"10.0.{n >> 8}.{n & 255}": first for n in range(BLOCKS_MAX)})
 
-    assert refused_quickly(full, block("192.0.2.1", 60)) is Code.TOO_MANY
-    done(full, block("10.0.0.1", 90))
+    assert refusal_code_fast(full, block("192.0.2.1", 60)) is RefusalCode.TOO_MANY
+    apply_accepted(full, block("10.0.0.1", 90))

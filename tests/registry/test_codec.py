@@ -12,45 +12,45 @@ import pytest
 from next_version import NEXT
 
 from lb.registry import (
+    AcquireLock,
+    BackendFields,
     Command,
     EndLocks,
     ExpireLeases,
-    Fields,
+    FileBackend,
     PurgeCache,
-    RaiseLevel,
+    RaiseFeatureLevel,
     ReleaseLock,
     RemoveUpstream,
     RenewLease,
     Restore,
-    Said,
     SyncFile,
-    TakeLock,
     UnknownCommandError,
-    command_to_plain,
+    codec,
+    command_to_dict,
     decode_command,
     encode_command,
-    level_of,
-    to_plain,
+    required_level,
+    to_dict,
 )
-from lb.registry import codec as wire
 from lb.registry.commands import COMMANDS as COMMANDS_KNOWN
-from lb.registry.commands import digest_of_command, since
+from lb.registry.commands import command_digest, since_level
 from lb.support.fast_dataclass import dataclass
 from registry.harness import BASE, BY, A, B, edit, first_file, patch, put, remove, with_backends
 
 COMMANDS: list[Command] = [
-    put(A, Fields(weight=3, ttl=15.0, labels={"zone": "é"}), if_match=(1, 2)),
-    patch(A, Fields(labels={"zone": None}), if_match="*", idempotency_key="k"),
+    put(A, BackendFields(weight=3, ttl=15.0, labels={"zone": "é"}), if_match=(1, 2)),
+    patch(A, BackendFields(labels={"zone": None}), if_match="*", idempotency_key="k"),
     remove(A, force=True),
-    edit({A: Fields(), B: None}),
+    edit({A: BackendFields(), B: None}),
     first_file(A, B),
-    SyncFile(said=(Said(A, name="x"),), version=3, **BASE),
+    SyncFile(said=(FileBackend(A, name="x"),), version=3, **BASE),
     RemoveUpstream(named_by=("a", "b"), **BASE),
     RenewLease(key=A, **BASE),
     ExpireLeases(term=3, due=(("app", A, 7),), at=5.0),
-    RaiseLevel(level=1, by=BY, at=5.0),
-    Restore(content=to_plain(with_backends(A)), by=BY, at=5.0),
-    TakeLock(lock="x", owner="é", ttl=5, wait=3.0, by=BY, at=5.0, idempotency_key="k"),
+    RaiseFeatureLevel(level=1, by=BY, at=5.0),
+    Restore(content=to_dict(with_backends(A)), by=BY, at=5.0),
+    AcquireLock(lock="x", owner="é", ttl=5, wait=3.0, by=BY, at=5.0, idempotency_key="k"),
     ReleaseLock(lock="x", token=7, by=BY, at=5.0),
     EndLocks(ends=(("x", "ops/k"),), term=3, at=5.0),
     PurgeCache(tags=("a", "b"), host="x", path="/", route="r", by=BY, at=5.0),
@@ -65,30 +65,34 @@ def test_command_survives_an_encoding_round_trip(command: Command) -> None:
 @pytest.mark.parametrize("weight", [2**63 - 1, 2**64, -(2**70), math.inf, -math.inf, "\ud800"])
 def test_invalid_value_survives_a_round_trip_unchanged(weight: Any) -> None:
     """If the type or size changed, another version could refuse the command differently."""
-    read: Any = decode_command(encode_command(put(A, Fields(weight=weight))))
+    read: Any = decode_command(encode_command(put(A, BackendFields(weight=weight))))
 
     assert (type(read.fields.weight), read.fields.weight) == (type(weight), weight)
 
 
 def test_command_digest_ignores_the_member_and_time() -> None:
-    first = put(A, Fields(weight=3), idempotency_key="k")
+    first = put(A, BackendFields(weight=3), idempotency_key="k")
     again = replace(first, at=7.0, by=replace(BY, member="b"), active_min=0.5)
-    assert digest_of_command(again) == digest_of_command(first)
-    for other in (put(A, Fields(weight=4)), put(B, Fields(weight=3)), replace(first, force=True)):
-        assert digest_of_command(other) != digest_of_command(first)
+    assert command_digest(again) == command_digest(first)
+    for other in (
+        put(A, BackendFields(weight=4)),
+        put(B, BackendFields(weight=3)),
+        replace(first, force=True),
+    ):
+        assert command_digest(other) != command_digest(first)
 
 
 def test_newer_field_requires_its_level_only_when_set() -> None:
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Paint(Command):
         kind: ClassVar[str] = "paint"
-        colour: str = since(NEXT, "white")
+        colour: str = since_level(NEXT, "white")
 
     try:
         for colour, level in (("white", 1), ("red", NEXT)):
             command = Paint(colour=colour, **BASE)
-            assert level_of(command) == level
-            assert ("colour" in command_to_plain(command)) == (level == NEXT)
+            assert required_level(command) == level
+            assert ("colour" in command_to_dict(command)) == (level == NEXT)
             assert decode_command(encode_command(command)) == command
     finally:
         del COMMANDS_KNOWN["paint"]
@@ -99,12 +103,12 @@ def test_long_command_is_compressed() -> None:
 
     data = encode_command(command)
 
-    assert len(data) < len(json.dumps(command_to_plain(command))) / 5
+    assert len(data) < len(json.dumps(command_to_dict(command))) / 5
     assert decode_command(data) == command
 
 
 def as_json(**fields: object) -> bytes:
-    return bytes([wire.JSON]) + json.dumps(command_to_plain(remove(A)) | fields).encode()
+    return bytes([codec.JSON]) + json.dumps(command_to_dict(remove(A)) | fields).encode()
 
 
 @pytest.mark.parametrize(
@@ -134,7 +138,7 @@ def test_unreadable_command_raises_and_is_never_skipped(data: bytes) -> None:
 
 
 def test_decompressed_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "COMMAND_BYTES_MAX", 1_000)
+    monkeypatch.setattr(codec, "COMMAND_BYTES_MAX", 1_000)
 
     with pytest.raises(UnknownCommandError, match="longer than 1000 bytes"):
-        decode_command(bytes([wire.PACKED]) + zlib.compress(b" " * 1_001))
+        decode_command(bytes([codec.COMPRESSED]) + zlib.compress(b" " * 1_001))

@@ -7,24 +7,24 @@ from dataclasses import replace
 import pytest
 
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Code,
+    BackendFields,
     Command,
-    Fields,
+    FileBackend,
     PatchUpstream,
+    RefusalCode,
     Registry,
-    Said,
     SyncFile,
     UpstreamEntry,
     apply,
-    command_from_plain,
-    command_to_plain,
-    registry_from_plain,
+    command_from_dict,
+    command_to_dict,
+    registry_from_dict,
     state_hash,
-    to_plain,
+    to_dict,
 )
-from lb.registry.idempotency import Answers
+from lb.registry.idempotency import IdempotencyCache
 from lb.registry.validate import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
 from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX
 from registry.harness import (
@@ -33,13 +33,13 @@ from registry.harness import (
     B,
     C,
     app,
-    done,
+    apply_accepted,
     edit,
     first_file,
     patch,
     put,
-    refused,
-    refused_quickly,
+    refusal_code,
+    refusal_code_fast,
     with_backends,
 )
 
@@ -51,7 +51,7 @@ from registry.harness import (
     ["127.0.0.1:80", "[::1]:8080", "app.internal:1", "a_b.c-d:65535", "unix:/run/a b.sock"],
 )
 def test_valid_addresses_are_accepted(address: str) -> None:
-    registry = done(with_backends(A), put(address))
+    registry = apply_accepted(with_backends(A), put(address))
 
     assert app(registry).backends[address].address == address
 
@@ -66,16 +66,19 @@ def test_valid_addresses_are_accepted(address: str) -> None:
     ],
 )  # fmt: skip
 def test_invalid_address_is_refused(address: str) -> None:
-    assert refused(with_backends(A), put("x", Fields(address=address))) is Code.INVALID
+    assert (
+        refusal_code(with_backends(A), put("x", BackendFields(address=address)))
+        is RefusalCode.INVALID
+    )
 
 
 def test_service_names_are_accepted_as_addresses() -> None:
     service, new = "srv://_http._tcp.app.example", Registry("0" * 32)
 
-    registry = done(new, first_file(A, service), put(service, Fields(weight=3)))
+    registry = apply_accepted(new, first_file(A, service), put(service, BackendFields(weight=3)))
     assert app(registry).backends[service].weight == 3
     for wrong in ("srv://", "srv://app.example", "srv://_http._tcp.a:80", "srv://_a b"):
-        assert refused(new, first_file(wrong)) is Code.INVALID
+        assert refusal_code(new, first_file(wrong)) is RefusalCode.INVALID
 
 
 @pytest.mark.parametrize(
@@ -85,68 +88,72 @@ def test_service_names_are_accepted_as_addresses() -> None:
         put(B, upstream="a/b"),
         put(B, upstream="x" * 64),
         put("a b"),
-        put(B, Fields(weight=-1)),
-        put(B, Fields(weight=1001)),
-        put(B, Fields(weight=True)),
-        put(B, Fields(ttl=4.9)),
-        put(B, Fields(ttl=-1)),
-        put(B, Fields(ttl=True)),
-        put(B, Fields(ttl=86_401)),
-        put(B, Fields(ttl=float("nan"))),
-        patch(A, Fields(ttl=1)),
-        edit({A: Fields(ttl=1)}),
-        put(B, Fields(labels={"a b": "c"})),
-        put(B, Fields(labels={"a": "\ud800"})),
-        put(B, Fields(labels={"a": None})),
-        put(B, Fields(labels={f"l{n}": "" for n in range(LABELS_MAX + 1)})),
-        put(B, by=By(note="x" * (NOTE_LENGTH_MAX + 1))),
-        put(B, by=By(note="\udcff")),
+        put(B, BackendFields(weight=-1)),
+        put(B, BackendFields(weight=1001)),
+        put(B, BackendFields(weight=True)),
+        put(B, BackendFields(ttl=4.9)),
+        put(B, BackendFields(ttl=-1)),
+        put(B, BackendFields(ttl=True)),
+        put(B, BackendFields(ttl=86_401)),
+        put(B, BackendFields(ttl=float("nan"))),
+        patch(A, BackendFields(ttl=1)),
+        edit({A: BackendFields(ttl=1)}),
+        put(B, BackendFields(labels={"a b": "c"})),
+        put(B, BackendFields(labels={"a": "\ud800"})),
+        put(B, BackendFields(labels={"a": None})),
+        put(B, BackendFields(labels={f"l{n}": "" for n in range(LABELS_MAX + 1)})),
+        put(B, by=Actor(note="x" * (NOTE_LENGTH_MAX + 1))),
+        put(B, by=Actor(note="\udcff")),
         put(B, idempotency_key=""),
         put(B, idempotency_key="x" * 256),
         put(B, idempotency_key="\udcff"),
         put(B, active_min=1.5),
         put(B, active_min=float("nan")),
-        PatchUpstream(edits=((A, Fields()), (A, None)), **BASE),
+        PatchUpstream(edits=((A, BackendFields()), (A, None)), **BASE),
         first_file(A, A),
         first_file("nowhere"),
-        ApplyFile(remembered=None, said=(Said(A, name="a b"),), **BASE),
-        ApplyFile(remembered=None, said=(Said(A, weight=9_999),), **BASE),
-        SyncFile(said=(Said(A), Said(B, name="x"), Said(C, name="x")), **BASE),
+        ApplyFile(remembered=None, said=(FileBackend(A, name="a b"),), **BASE),
+        ApplyFile(remembered=None, said=(FileBackend(A, weight=9_999),), **BASE),
+        SyncFile(said=(FileBackend(A), FileBackend(B, name="x"), FileBackend(C, name="x")), **BASE),
     ],
 )
 def test_invalid_command_is_refused(command: Command) -> None:
-    assert refused(with_backends(A), command) is Code.INVALID
+    assert refusal_code(with_backends(A), command) is RefusalCode.INVALID
 
 
 def test_size_limits_are_enforced() -> None:
     registry = with_backends(*(f"h{n}:80" for n in range(BACKENDS_MAX)))
-    assert refused_quickly(registry, put("one-more:80")) is Code.TOO_MANY
+    assert refusal_code_fast(registry, put("one-more:80")) is RefusalCode.TOO_MANY
     one_more = first_file(*(f"h{n}:80" for n in range(BACKENDS_MAX + 1)))
-    assert refused_quickly(Registry("0"), one_more) is Code.TOO_MANY
+    assert refusal_code_fast(Registry("0"), one_more) is RefusalCode.TOO_MANY
 
-    edits = {f"h{n}:80": Fields(weight=2) for n in range(EDITS_MAX + 1)}
-    assert refused_quickly(registry, edit(edits)) is Code.TOO_MANY
+    edits = {f"h{n}:80": BackendFields(weight=2) for n in range(EDITS_MAX + 1)}
+    assert refusal_code_fast(registry, edit(edits)) is RefusalCode.TOO_MANY
 
     upstream = UpstreamEntry(1)
     full = Registry("0", 1, {f"u{n}": upstream for n in range(UPSTREAMS_MAX)})
-    assert refused_quickly(full, first_file(A)) is Code.TOO_MANY
+    assert refusal_code_fast(full, first_file(A)) is RefusalCode.TOO_MANY
 
-    some = Fields(labels={f"a{n}": "" for n in range(LABELS_MAX)})
-    registry = done(with_backends(A), patch(A, some))
-    assert refused(registry, patch(A, Fields(labels={"more": ""}))) is Code.TOO_MANY
+    some = BackendFields(labels={f"a{n}": "" for n in range(LABELS_MAX)})
+    registry = apply_accepted(with_backends(A), patch(A, some))
+    assert (
+        refusal_code(registry, patch(A, BackendFields(labels={"more": ""}))) is RefusalCode.TOO_MANY
+    )
 
 
 # --- Determinism ------------------------------------------------------------------------------
 
 
 def test_state_hash_differs_for_different_states() -> None:
-    registry = done(with_backends(A, B), patch(A, Fields(weight=2), idempotency_key="k1"))
+    registry = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(weight=2), idempotency_key="k1")
+    )
     others = [
         replace(registry, id="1" * 32),
         replace(registry, revision=7),
-        replace(registry, answers=Answers()),
-        done(registry, patch(A, Fields(weight=3))),
-        done(registry, SyncFile(said=(Said(A),), **BASE)),
+        replace(registry, answers=IdempotencyCache()),
+        apply_accepted(registry, patch(A, BackendFields(weight=3))),
+        apply_accepted(registry, SyncFile(said=(FileBackend(A),), **BASE)),
     ]
 
     assert len({state_hash(each) for each in (registry, *others)}) == 6
@@ -154,12 +161,12 @@ def test_state_hash_differs_for_different_states() -> None:
 
 def with_recorded_refusal(**changes: str) -> Registry:
     """Return a registry loaded from a snapshot in which a recorded refusal was changed."""
-    registry, _ = apply(with_backends(A), patch(B, Fields(weight=2), idempotency_key="k1"))
-    plain = to_plain(registry)
+    registry, _ = apply(with_backends(A), patch(B, BackendFields(weight=2), idempotency_key="k1"))
+    plain = to_dict(registry)
     [answer] = plain["answers"].values()
     assert {"code", "detail", "hint"} <= set(answer)
     answer.update(changes)
-    return registry_from_plain(plain)
+    return registry_from_dict(plain)
 
 
 def test_the_state_hash_covers_the_code_of_a_refusal_but_not_its_wording() -> None:
@@ -167,21 +174,21 @@ def test_the_state_hash_covers_the_code_of_a_refusal_but_not_its_wording() -> No
 
     assert state_hash(with_recorded_refusal(detail="old detail", hint="old hint")) == replayed
     assert state_hash(with_recorded_refusal(hint="")) == replayed
-    assert state_hash(with_recorded_refusal(code=Code.TOO_MANY.value)) != replayed
+    assert state_hash(with_recorded_refusal(code=RefusalCode.TOO_MANY.value)) != replayed
 
 
 def test_a_retry_returns_the_recorded_wording_after_the_state_was_hashed() -> None:
     registry = with_recorded_refusal(detail="old detail", hint="old hint")
     state_hash(registry)
 
-    _, reply = apply(registry, patch(B, Fields(weight=2), idempotency_key="k1"))
+    _, reply = apply(registry, patch(B, BackendFields(weight=2), idempotency_key="k1"))
 
     assert reply.refusal is not None
     assert (reply.refusal.detail, reply.refusal.hint) == ("old detail", "old hint")
 
 
 def test_an_unknown_command_is_never_skipped() -> None:
-    plain = command_to_plain(put(A)) | {"kind": "grant-lease"}
+    plain = command_to_dict(put(A)) | {"kind": "grant-lease"}
 
     with pytest.raises(KeyError, match="grant-lease"):
-        command_from_plain(plain)
+        command_from_dict(plain)

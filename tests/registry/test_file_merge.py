@@ -18,14 +18,14 @@ from lb.model import State
 from lb.registry import (
     ApplyFile,
     BackendChange,
-    Code,
-    Fields,
+    BackendFields,
+    FileBackend,
     Outcome,
+    RefusalCode,
     Registry,
-    Said,
     Source,
     SyncFile,
-    said_by_key,
+    backends_by_key,
 )
 from lb.registry.values import PAST_VIEWS_MAX
 from registry.harness import (
@@ -33,10 +33,10 @@ from registry.harness import (
     A,
     C,
     app,
-    done,
+    apply_accepted,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     run,
 )
@@ -44,13 +44,13 @@ from registry.harness import (
 NEW = Registry("0" * 32)
 
 
-def says(text: str) -> tuple[Said, ...]:
+def says(text: str) -> tuple[FileBackend, ...]:
     """Parse a backend list: `a=1 b=3+` is a with weight 1 and backup b with weight 3."""
     said = []
     for word in text.split():
         name, _, weight = word.partition("=")
         backup = weight.endswith("+")
-        said.append(Said(f"{name}:80", name, int(weight.rstrip("+") or 1), backup))
+        said.append(FileBackend(f"{name}:80", name, int(weight.rstrip("+") or 1), backup))
     return tuple(said)
 
 
@@ -106,7 +106,7 @@ def test_file_without_a_backends_key_leaves_backends_unchanged() -> None:
     registry, reply = run(NEW, file(None, None))
     assert (reply.outcome, view(registry)) == (Outcome.CREATED, "nothing")
 
-    registry = done(registry, put(A))
+    registry = apply_accepted(registry, put(A))
     after, reply = run(registry, file(None, None))
 
     assert after is registry
@@ -114,23 +114,23 @@ def test_file_without_a_backends_key_leaves_backends_unchanged() -> None:
 
 
 def test_an_empty_list_removes_and_no_list_does_not() -> None:
-    registry = done(NEW, file(None, "a b"))
+    registry = apply_accepted(NEW, file(None, "a b"))
 
-    assert holds(done(registry, file("a b", None))) == "a=1 b=1"
-    assert refused(registry, file("a b", "")) is Code.WOULD_EMPTY
-    assert holds(done(registry, file("a b", "", force=True))) == ""
+    assert holds(apply_accepted(registry, file("a b", None))) == "a=1 b=1"
+    assert refusal_code(registry, file("a b", "")) is RefusalCode.WOULD_EMPTY
+    assert holds(apply_accepted(registry, file("a b", "", force=True))) == ""
 
 
 def test_first_backend_list_is_merged_with_api_backends() -> None:
-    registry = done(NEW, file(None, None), put("x", Fields(address=C)))
+    registry = apply_accepted(NEW, file(None, None), put("x", BackendFields(address=C)))
 
-    registry = done(registry, file(None, "a b"))
+    registry = apply_accepted(registry, file(None, "a b"))
 
     assert holds(registry) == "a=1 b=1 x=1"
 
 
 def test_removed_upstream_is_recreated_despite_saved_state() -> None:
-    registry = done(NEW, file("a=1 b=2", "a=1 b=2"))
+    registry = apply_accepted(NEW, file("a=1 b=2", "a=1 b=2"))
 
     assert holds(registry) == view(registry) == "a=1 b=2"
 
@@ -139,7 +139,7 @@ def test_removed_upstream_is_recreated_despite_saved_state() -> None:
 
 
 def test_a_change_is_applied_and_the_view_moves() -> None:
-    registry = done(NEW, file(None, "a b c"))
+    registry = apply_accepted(NEW, file(None, "a b c"))
 
     registry, reply = run(registry, file("a b c", "a=5 c d"))
 
@@ -153,7 +153,7 @@ def test_a_change_is_applied_and_the_view_moves() -> None:
 
 
 def test_the_order_in_the_file_is_no_change() -> None:
-    registry = done(NEW, file(None, "a b"))
+    registry = apply_accepted(NEW, file(None, "a b"))
 
     after, reply = run(registry, file("b a", "b a"))
 
@@ -162,8 +162,8 @@ def test_the_order_in_the_file_is_no_change() -> None:
 
 
 def test_change_applies_once_when_several_instances_report_it() -> None:
-    registry = done(NEW, file(None, "a b"), file("a b", "a=5 b c"))
-    registry = done(registry, patch("a", Fields(weight=9)), remove("c"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=5 b c"))
+    registry = apply_accepted(registry, patch("a", BackendFields(weight=9)), remove("c"))
 
     after, reply = run(registry, file("a b", "a=5 b c"))
 
@@ -174,7 +174,9 @@ def test_change_applies_once_when_several_instances_report_it() -> None:
 def test_crash_between_commit_and_saving_state_is_harmless() -> None:
     """The change is proposed again and recognized as already applied."""
     change = file("a b", "a=5")
-    registry = done(NEW, file(None, "a b"), change, patch("a", Fields(state=State.ACTIVE)))
+    registry = apply_accepted(
+        NEW, file(None, "a b"), change, patch("a", BackendFields(state=State.ACTIVE))
+    )
 
     after, _ = run(registry, change)
 
@@ -183,7 +185,9 @@ def test_crash_between_commit_and_saving_state_is_harmless() -> None:
 
 def test_a_late_file_undoes_nothing() -> None:
     """The other instances are two edits ahead when this one reads the first edit."""
-    registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b c"))
+    registry = apply_accepted(
+        NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b c")
+    )
 
     after, reply = run(registry, file("a b", "a=2 b"))
     assert (after, reply.stale) == (registry, ())
@@ -194,7 +198,7 @@ def test_a_late_file_undoes_nothing() -> None:
 
 def test_an_old_file_undoes_nothing() -> None:
     """An instance restarts from an old disk, with an outdated file and saved state."""
-    registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
 
     for old in (file("a b", "a b"), file("a=7", "a b")):
         after, reply = run(registry, old)
@@ -205,7 +209,7 @@ def test_old_file_with_newer_saved_state_is_skipped_and_reported() -> None:
     """
     This may be a restored backup or a change that all others skipped, so it needs an operator.
     """
-    registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
 
     after, reply = run(registry, file("a=2 b", "a b"))
 
@@ -213,18 +217,20 @@ def test_old_file_with_newer_saved_state_is_skipped_and_reported() -> None:
 
 
 def test_going_back_to_an_old_list_is_a_change_like_any_other() -> None:
-    registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a b"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a b"))
 
     assert holds(registry) == view(registry) == "a=1 b=1"
-    registry = done(registry, file("a=2 b", "a b"))  # The second instance reports the same change.
+    registry = apply_accepted(
+        registry, file("a=2 b", "a b")
+    )  # The second instance reports the same change.
     assert holds(registry) == view(registry) == "a=1 b=1"
 
 
 @pytest.mark.parametrize("age", [PAST_VIEWS_MAX, PAST_VIEWS_MAX + 1])
 def test_the_last_hundred_views_are_known(age: int) -> None:
-    registry = done(NEW, file(None, "a=1 b=0"))
+    registry = apply_accepted(NEW, file(None, "a=1 b=0"))
     for n in range(age):
-        registry = done(registry, file(f"a=1 b={n}", f"a=1 b={n + 1}"))
+        registry = apply_accepted(registry, file(f"a=1 b={n}", f"a=1 b={n + 1}"))
 
     after, reply = run(registry, file("a=1", "a=1 b=0"))
 
@@ -238,7 +244,7 @@ def test_the_last_hundred_views_are_known(age: int) -> None:
 
 def test_lagging_instance_is_merged_backend_by_backend() -> None:
     """The view has changed in a and b; this file changes b, c and d, and matches the view in e."""
-    registry = done(NEW, file(None, "a b c d e"), file("a b c d e", "a=2 b=2 c d e=5"))
+    registry = apply_accepted(NEW, file(None, "a b c d e"), file("a b c d e", "a=2 b=2 c d e=5"))
 
     registry, reply = run(registry, file("a b c d e", "a b=3 c=3 e=5 f"))
 
@@ -252,7 +258,7 @@ def test_lagging_instance_is_merged_backend_by_backend() -> None:
 
 
 def test_stale_removal_and_stale_addition_are_skipped() -> None:
-    registry = done(NEW, file(None, "a b"), file("a b", "a b=2 c=2"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a b=2 c=2"))
 
     after, reply = run(registry, file("a b", "a c"))
 
@@ -261,7 +267,7 @@ def test_stale_removal_and_stale_addition_are_skipped() -> None:
 
 
 def test_incrementally_built_view_counts_as_a_past_view() -> None:
-    registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a b", "a b=2"))
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a b", "a b=2"))
     assert view(registry) == "a=2 b=2"
 
     after, _ = run(registry, file("a=9 b", "a=2 b"))
@@ -271,21 +277,21 @@ def test_incrementally_built_view_counts_as_a_past_view() -> None:
 
 def test_merged_backend_is_removed_when_an_earlier_list_returns() -> None:
     """One instance skipped the second file; another applies it late, and then the third."""
-    registry = done(NEW, file(None, "a"), file("a", "a b"))
+    registry = apply_accepted(NEW, file(None, "a"), file("a", "a b"))
 
-    registry = done(registry, file("a", "a c"))
+    registry = apply_accepted(registry, file("a", "a c"))
     assert view(registry) == "a=1 b=1 c=1"
-    registry = done(registry, file("a c", "a b"))
+    registry = apply_accepted(registry, file("a c", "a b"))
 
     assert holds(registry) == view(registry) == "a=1 b=1"
 
 
 def test_merge_is_undone_after_several_outdated_lists() -> None:
     """Two lists arrive late: a merge added c, and the last list omits it."""
-    registry = done(NEW, file(None, "a x"), file("a x", "a=2 c x"), file("a=2 c x", "x"))
+    registry = apply_accepted(NEW, file(None, "a x"), file("a x", "a=2 c x"), file("a=2 c x", "x"))
 
     for before, now in (("a x", "a c x"), ("a c x", "a=2 c x"), ("a=2 c x", "x")):
-        registry = done(registry, file(before, now))
+        registry = apply_accepted(registry, file(before, now))
 
     assert holds(registry) == view(registry) == "x=1"
 
@@ -294,17 +300,19 @@ def test_merge_is_undone_after_several_outdated_lists() -> None:
 
 
 def test_the_file_never_writes_state() -> None:
-    registry = done(NEW, file(None, "a b"), patch("a", Fields(state=State.DRAINING)))
+    registry = apply_accepted(
+        NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING))
+    )
 
-    registry = done(registry, file("a b", "a=5 b"))
+    registry = apply_accepted(registry, file("a b", "a=5 b"))
 
     backend = app(registry).backends["a"]
     assert (backend.weight, backend.state, backend.source) == (5, State.DRAINING, Source.FILE)
 
 
 def test_file_removes_only_backends_that_it_still_owns() -> None:
-    registry = done(NEW, file(None, "a b c"), put("a", Fields(weight=2)))
-    registry = done(registry, patch("b", Fields(weight=2)))
+    registry = apply_accepted(NEW, file(None, "a b c"), put("a", BackendFields(weight=2)))
+    registry = apply_accepted(registry, patch("b", BackendFields(weight=2)))
 
     registry, reply = run(registry, file("a b c", "c"))
 
@@ -314,7 +322,7 @@ def test_file_removes_only_backends_that_it_still_owns() -> None:
 
 
 def test_changing_only_the_view_creates_no_revision() -> None:
-    registry = done(NEW, file(None, "a b"), put("a"))
+    registry = apply_accepted(NEW, file(None, "a b"), put("a"))
 
     after, reply = run(registry, file("a b", "b"))
 
@@ -327,38 +335,42 @@ def test_changing_only_the_view_creates_no_revision() -> None:
 
 
 def test_what_was_set_through_the_api_survives_an_edit_of_something_else() -> None:
-    registry = done(NEW, file(None, "a b c"), patch("a", Fields(weight=9)), remove("b"), put(A))
+    registry = apply_accepted(
+        NEW, file(None, "a b c"), patch("a", BackendFields(weight=9)), remove("b"), put(A)
+    )
 
-    registry = done(registry, file("a b c", "a=1+ b c=4"))
+    registry = apply_accepted(registry, file("a b c", "a=1+ b c=4"))
 
     assert holds(registry) == f"{A}=1 a=9+ c=4"
 
 
 def test_file_may_list_a_backend_created_through_the_api() -> None:
     """The latest write sets the weight; the source is fixed at creation."""
-    registry = done(NEW, file(None, "a"), put("b", Fields(address="b:80", weight=7)))
+    registry = apply_accepted(
+        NEW, file(None, "a"), put("b", BackendFields(address="b:80", weight=7))
+    )
 
-    registry = done(registry, file("a", "a b=3"))
+    registry = apply_accepted(registry, file("a", "a b=3"))
     assert app(registry).backends["b"].weight == 3
     assert app(registry).backends["b"].source is Source.API
 
-    registry = done(registry, file("a b=3", "a"))
+    registry = apply_accepted(registry, file("a b=3", "a"))
     assert holds(registry) == "a=1 b=3"
 
 
 def test_editing_a_backend_removed_through_the_api_recreates_it() -> None:
-    registry = done(NEW, file(None, "a b"), remove("b"))
-    assert holds(done(registry, file("a b", "a=2 b"))) == "a=2"
+    registry = apply_accepted(NEW, file(None, "a b"), remove("b"))
+    assert holds(apply_accepted(registry, file("a b", "a=2 b"))) == "a=2"
 
-    registry = done(registry, file("a b", "a b=2"))
+    registry = apply_accepted(registry, file("a b", "a b=2"))
 
     assert holds(registry) == "a=1 b=2"
     assert app(registry).backends["b"].source is Source.FILE
 
 
 def test_file_can_change_the_address_of_a_named_backend() -> None:
-    registry = done(NEW, file(None, "a b"))
-    moved = (Said("c:80", "a"), *says("b"))
+    registry = apply_accepted(NEW, file(None, "a b"))
+    moved = (FileBackend("c:80", "a"), *says("b"))
 
     registry, reply = run(registry, replace(file("a b", ""), said=moved))
 
@@ -369,29 +381,33 @@ def test_file_can_change_the_address_of_a_named_backend() -> None:
 
 
 def test_file_is_validated_on_its_result_and_refused_atomically() -> None:
-    registry = done(NEW, file(None, "a b"), patch("a", Fields(state=State.DRAINING)))
+    registry = apply_accepted(
+        NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING))
+    )
 
-    assert refused(registry, file("a b", "a=7 c=0")) is Code.WOULD_EMPTY
+    assert refusal_code(registry, file("a b", "a=7 c=0")) is RefusalCode.WOULD_EMPTY
     assert view(registry) == "a=1 b=1"
-    assert holds(done(registry, file("a b", "a=7 c=0", force=True))) == "a=7 c=0"
-    done(registry, file("a b", "c"))  # No backend is active midway, but c is at the end.
+    assert holds(apply_accepted(registry, file("a b", "a=7 c=0", force=True))) == "a=7 c=0"
+    apply_accepted(registry, file("a b", "c"))  # No backend is active midway, but c is at the end.
 
 
 def test_a_refused_file_can_be_proposed_again() -> None:
-    registry = done(NEW, file(None, "a b"), put(A), patch(A, Fields(state=State.DISABLED)))
+    registry = apply_accepted(
+        NEW, file(None, "a b"), put(A), patch(A, BackendFields(state=State.DISABLED))
+    )
     again = file("a b", "")
-    assert refused(registry, again) is Code.WOULD_EMPTY
+    assert refusal_code(registry, again) is RefusalCode.WOULD_EMPTY
 
-    registry = done(registry, patch(A, Fields(state=State.ACTIVE)), again)
+    registry = apply_accepted(registry, patch(A, BackendFields(state=State.ACTIVE)), again)
 
     assert holds(registry) == f"{A}=1"
 
 
 def test_a_file_keeps_active_min() -> None:
-    registry = done(NEW, file(None, "a b c d"))
+    registry = apply_accepted(NEW, file(None, "a b c d"))
 
-    assert refused(registry, file("a b c d", "a", active_min=0.5)) is Code.WOULD_EMPTY
-    done(registry, file("a b c d", "a b", active_min=0.5))
+    assert refusal_code(registry, file("a b c d", "a", active_min=0.5)) is RefusalCode.WOULD_EMPTY
+    apply_accepted(registry, file("a b c d", "a b", active_min=0.5))
 
 
 # --- Instances without saved state ------------------------------------------------------------
@@ -399,7 +415,7 @@ def test_a_file_keeps_active_min() -> None:
 
 @pytest.mark.parametrize("version", [0, 2, 3])
 def test_new_instance_changes_nothing_and_reports_differences(version: int) -> None:
-    registry = done(NEW, file(None, "a b c", version=3))
+    registry = apply_accepted(NEW, file(None, "a b c", version=3))
 
     after, reply = run(registry, file(None, "a=2 b d", version=version))
 
@@ -408,7 +424,7 @@ def test_new_instance_changes_nothing_and_reports_differences(version: int) -> N
 
 
 def test_new_instance_with_the_same_file_reports_no_differences() -> None:
-    registry = done(NEW, file(None, "a b"))
+    registry = apply_accepted(NEW, file(None, "a b"))
 
     after, reply = run(registry, file(None, "b a"))
 
@@ -416,7 +432,9 @@ def test_new_instance_with_the_same_file_reports_no_differences() -> None:
 
 
 def test_new_instance_with_a_higher_version_is_diffed_against_the_view() -> None:
-    registry = done(NEW, file(None, "a b", version=3), patch("b", Fields(weight=9)), put(A))
+    registry = apply_accepted(
+        NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A)
+    )
 
     registry, reply = run(registry, file(None, "a=2 b c", version=4))
 
@@ -428,7 +446,7 @@ def test_new_instance_with_a_higher_version_is_diffed_against_the_view() -> None
 
 
 def test_file_version_never_decreases() -> None:
-    registry = done(NEW, file(None, "a", version=5), file("a", "a=2", version=2))
+    registry = apply_accepted(NEW, file(None, "a", version=5), file("a", "a=2", version=2))
 
     after, reply = run(registry, file(None, "a=3", version=5))
 
@@ -439,7 +457,9 @@ def test_file_version_never_decreases() -> None:
 
 
 def test_sync_sets_the_view_to_the_given_file() -> None:
-    registry = done(NEW, file(None, "a b", version=3), patch("b", Fields(weight=9)), put(A))
+    registry = apply_accepted(
+        NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A)
+    )
 
     registry, reply = run(registry, SyncFile(said=says("a=2 b c"), **BASE))
 
@@ -449,19 +469,19 @@ def test_sync_sets_the_view_to_the_given_file() -> None:
 
 
 def test_sync_refuses_to_empty_an_upstream() -> None:
-    registry = done(NEW, file(None, "a b"))
+    registry = apply_accepted(NEW, file(None, "a b"))
 
-    assert refused(registry, SyncFile(said=(), **BASE)) is Code.WOULD_EMPTY
+    assert refusal_code(registry, SyncFile(said=(), **BASE)) is RefusalCode.WOULD_EMPTY
 
 
 def test_sync_creates_an_unknown_upstream() -> None:
-    registry = done(NEW, SyncFile(said=says("a"), **BASE))
+    registry = apply_accepted(NEW, SyncFile(said=says("a"), **BASE))
 
     assert holds(registry) == "a=1"
 
 
 def test_files_of_other_instances_are_outdated_after_a_sync() -> None:
-    registry = done(NEW, file(None, "a b"), SyncFile(said=says("a=2 b"), **BASE))
+    registry = apply_accepted(NEW, file(None, "a b"), SyncFile(said=says("a=2 b"), **BASE))
 
     after, reply = run(registry, file("a=3 b", "a b"))
 
@@ -509,7 +529,7 @@ def test_fleet_converges_on_the_newest_file(
     an instance was warned about a skipped change.
     """
     fleet = [Instance(files[0]) for _ in range(3)]
-    registry = done(NEW, file(None, files[0]), put("api", Fields(address=C)))
+    registry = apply_accepted(NEW, file(None, files[0]), put("api", BackendFields(address=C)))
     last = len(files) - 1
     for who, pace, crash in steps:
         upto = min(fleet[who].read + pace, last)
@@ -519,5 +539,5 @@ def test_fleet_converges_on_the_newest_file(
             registry = instance.reload(registry, files, instance.read + 1, False)
 
     if not any(instance.told for instance in fleet):
-        assert view(registry) == written(said_by_key(says(files[-1])))
+        assert view(registry) == written(backends_by_key(says(files[-1])))
         assert set(holds(registry).split()) == {*view(registry).split(), "api=1"}

@@ -12,18 +12,18 @@ import pytest
 
 from lb.model import State
 from lb.registry import (
+    Actor,
     BackendChange,
-    By,
-    Code,
+    BackendFields,
     ExpireLeases,
-    Fields,
     Outcome,
+    RefusalCode,
     Registry,
     RenewLease,
     Reply,
     apply,
-    registry_from_plain,
-    to_plain,
+    registry_from_dict,
+    to_dict,
 )
 from lb.registry.lease_expiry import PAST_EXPIRIES_MAX
 from registry.harness import (
@@ -31,14 +31,14 @@ from registry.harness import (
     A,
     B,
     app,
-    done,
+    apply_accepted,
     first_file,
+    json_round_trip,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     run,
-    through_json,
     with_backends,
 )
 
@@ -54,7 +54,7 @@ def with_leased(count: int, *others: str, ttl: float = TTL) -> Registry:
     """A registry whose upstream has `count` leased backends, and others that are not."""
     registry = with_backends(*others)
     for key in keys(count):
-        registry, _ = apply(registry, put(key, Fields(ttl=ttl)))
+        registry, _ = apply(registry, put(key, BackendFields(ttl=ttl)))
     return registry
 
 
@@ -81,7 +81,7 @@ def lease_of(registry: Registry, key: str) -> int:
 
 
 def test_put_with_ttl_grants_a_lease() -> None:
-    registry, reply = run(with_backends(A), put(B, Fields(ttl=15)))
+    registry, reply = run(with_backends(A), put(B, BackendFields(ttl=15)))
 
     assert reply.outcome is Outcome.CREATED
     assert reply.backend is not None
@@ -90,18 +90,22 @@ def test_put_with_ttl_grants_a_lease() -> None:
 
 
 def test_registering_again_does_not_undo_a_drain() -> None:
-    registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
+    registry = apply_accepted(
+        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
+    )
 
-    registry, reply = run(registry, put(keys(1)[0], Fields(ttl=TTL)))
+    registry, reply = run(registry, put(keys(1)[0], BackendFields(ttl=TTL)))
 
     assert reply.outcome is Outcome.UNCHANGED
     assert app(registry).backends[keys(1)[0]].state is State.DRAINING
 
 
 def test_put_on_an_existing_backend_changes_state_if_specified() -> None:
-    registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
+    registry = apply_accepted(
+        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
+    )
 
-    registry = done(registry, put(keys(1)[0], Fields(ttl=TTL, state=State.ACTIVE)))
+    registry = apply_accepted(registry, put(keys(1)[0], BackendFields(ttl=TTL, state=State.ACTIVE)))
 
     assert app(registry).backends[keys(1)[0]].state is State.ACTIVE
 
@@ -109,17 +113,17 @@ def test_put_on_an_existing_backend_changes_state_if_specified() -> None:
 def test_registering_again_restarts_the_lease_without_a_revision() -> None:
     before = with_leased(1, A)
 
-    after, reply = run(before, put(keys(1)[0], Fields(ttl=TTL)))
+    after, reply = run(before, put(keys(1)[0], BackendFields(ttl=TTL)))
 
     assert (reply.outcome, reply.changes) == (Outcome.UNCHANGED, ())
     assert after.revision == before.revision
     assert app(after).revision == app(before).revision
     assert lease_of(after, keys(1)[0]) > lease_of(before, keys(1)[0])
-    assert lease_of(done(after, expire(before, *keys(1))), keys(1)[0])
+    assert lease_of(apply_accepted(after, expire(before, *keys(1))), keys(1)[0])
 
 
 def test_a_put_without_ttl_and_a_patch_to_zero_end_the_lease_and_keep_the_backend() -> None:
-    for command in (put(keys(1)[0]), patch(keys(1)[0], Fields(ttl=0))):
+    for command in (put(keys(1)[0]), patch(keys(1)[0], BackendFields(ttl=0))):
         registry, reply = run(with_leased(1, A), command)
 
         entry = app(registry).backends[keys(1)[0]]
@@ -130,14 +134,14 @@ def test_a_put_without_ttl_and_a_patch_to_zero_end_the_lease_and_keep_the_backen
 def test_patch_without_ttl_leaves_the_lease_unchanged() -> None:
     before = with_leased(1, A)
 
-    after = done(before, patch(keys(1)[0], Fields(weight=7)))
+    after = apply_accepted(before, patch(keys(1)[0], BackendFields(weight=7)))
 
     assert lease_of(after, keys(1)[0]) == lease_of(before, keys(1)[0])
     assert app(after).backends[keys(1)[0]].ttl == TTL
 
 
 def test_a_patch_with_ttl_grants_a_lease() -> None:
-    registry, reply = run(with_backends(A), patch(A, Fields(ttl=30)))
+    registry, reply = run(with_backends(A), patch(A, BackendFields(ttl=30)))
 
     assert app(registry).backends[A].ttl == 30.0
     assert reply.changes == (BackendChange(A, "changed", ("ttl",)),)
@@ -147,7 +151,7 @@ def test_lease_numbers_are_never_reused() -> None:
     registry = with_leased(2, A)
     first = lease_of(registry, keys(2)[1])
 
-    registry = done(registry, remove(keys(2)[1]), put(keys(2)[1], Fields(ttl=TTL)))
+    registry = apply_accepted(registry, remove(keys(2)[1]), put(keys(2)[1], BackendFields(ttl=TTL)))
 
     assert lease_of(registry, keys(2)[1]) > first
 
@@ -155,7 +159,7 @@ def test_lease_numbers_are_never_reused() -> None:
 def test_a_file_neither_grants_nor_ends_a_lease() -> None:
     said = first_file(A, keys(1)[0], version=2)
 
-    registry = done(with_leased(1, A), said)
+    registry = apply_accepted(with_leased(1, A), said)
 
     assert app(registry).backends[keys(1)[0]].ttl == TTL
     assert app(registry).backends[A].ttl is None
@@ -178,17 +182,17 @@ def test_renewing_takes_no_revision() -> None:
 def test_renewing_a_missing_lease_returns_not_found() -> None:
     registry = with_leased(1, A)
 
-    assert refused(registry, renew(B)) is Code.NOT_FOUND
-    assert refused(registry, renew(A)) is Code.NOT_FOUND
-    assert refused(registry, renew(A, upstream="other")) is Code.NOT_FOUND
+    assert refusal_code(registry, renew(B)) is RefusalCode.NOT_FOUND
+    assert refusal_code(registry, renew(A)) is RefusalCode.NOT_FOUND
+    assert refusal_code(registry, renew(A, upstream="other")) is RefusalCode.NOT_FOUND
 
 
 # --- Expiry -----------------------------------------------------------------------------------
 
 
 def test_expiry_is_one_command_and_one_revision_over_all_upstreams() -> None:
-    registry = done(with_leased(4, A), first_file(B, upstream="web"))
-    registry = done(registry, put(A, Fields(ttl=TTL), upstream="web"))
+    registry = apply_accepted(with_leased(4, A), first_file(B, upstream="web"))
+    registry = apply_accepted(registry, put(A, BackendFields(ttl=TTL), upstream="web"))
     lease = registry.upstreams["web"].backends[A].lease
     of_app = expire(registry, keys(4)[0])
 
@@ -204,7 +208,7 @@ def test_expiry_is_one_command_and_one_revision_over_all_upstreams() -> None:
 
 def test_restarted_lease_does_not_expire() -> None:
     before = with_leased(4, A)
-    after = done(before, renew(keys(4)[0]))
+    after = apply_accepted(before, renew(keys(4)[0]))
 
     registry, reply = run(after, expire(before, keys(4)[0]))
 
@@ -214,7 +218,7 @@ def test_restarted_lease_does_not_expire() -> None:
 
 def test_expiry_ignores_unknown_backends_and_leases() -> None:
     before = with_leased(4, A)
-    after = done(before, remove(keys(4)[0]))
+    after = apply_accepted(before, remove(keys(4)[0]))
 
     assert run(after, expire(before, keys(4)[0]))[0] is after
     assert run(after, ExpireLeases(term=0, at=START, due=(("none", A, 1),)))[0] is after
@@ -233,9 +237,9 @@ def test_expiry_proposed_in_another_term_is_ignored() -> None:
 def test_expiry_is_attributed_to_the_lease() -> None:
     registry = with_leased(2, A)
 
-    registry = done(registry, expire(registry, *keys(2)))
+    registry = apply_accepted(registry, expire(registry, *keys(2)))
 
-    assert app(registry).backends[keys(1)[0]].changed.by == By(source="lease")
+    assert app(registry).backends[keys(1)[0]].changed.by == Actor(source="lease")
 
 
 def test_one_may_always_expire() -> None:
@@ -243,7 +247,7 @@ def test_one_may_always_expire() -> None:
     for count in (1, 2, 3):
         registry = with_leased(count, A)
 
-        registry = done(registry, expire(registry, keys(count)[0]))
+        registry = apply_accepted(registry, expire(registry, keys(count)[0]))
 
         assert keys(count)[0] not in app(registry).backends
 
@@ -252,15 +256,15 @@ def test_single_expiry_exemption_applies_once_per_ttl() -> None:
     registry = with_leased(3, A)
     first, second, _ = keys(3)
 
-    registry = done(registry, expire(registry, first))
-    assert suspects(done(registry, expire(registry, second, after=TTL - 0.1))) == [second]
-    assert second not in app(done(registry, expire(registry, second, after=TTL))).backends
+    registry = apply_accepted(registry, expire(registry, first))
+    assert suspects(apply_accepted(registry, expire(registry, second, after=TTL - 0.1))) == [second]
+    assert second not in app(apply_accepted(registry, expire(registry, second, after=TTL))).backends
 
 
 def test_the_last_active_one_never_expires() -> None:
-    registry = done(with_leased(1, A), patch(A, Fields(state=State.DRAINING)))
+    registry = apply_accepted(with_leased(1, A), patch(A, BackendFields(state=State.DRAINING)))
 
-    registry = done(registry, expire(registry, keys(1)[0]))
+    registry = apply_accepted(registry, expire(registry, keys(1)[0]))
     assert suspects(registry) == keys(1)
 
     registry, reply = run(registry, expire(registry, keys(1)[0], after=3 * TTL))
@@ -268,28 +272,34 @@ def test_the_last_active_one_never_expires() -> None:
 
 
 def test_last_active_backend_expires_once_another_is_added() -> None:
-    registry = done(with_leased(1, A), patch(A, Fields(state=State.DRAINING)))
-    registry = done(registry, expire(registry, keys(1)[0]))
+    registry = apply_accepted(with_leased(1, A), patch(A, BackendFields(state=State.DRAINING)))
+    registry = apply_accepted(registry, expire(registry, keys(1)[0]))
 
-    registry = done(registry, put(B), expire(registry, keys(1)[0], after=TTL))
+    registry = apply_accepted(registry, put(B), expire(registry, keys(1)[0], after=TTL))
 
     assert keys(1)[0] not in app(registry).backends
 
 
 def test_inactive_backend_expires_even_if_none_is_active() -> None:
-    registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
-    registry = done(registry, remove(A, force=True))
+    registry = apply_accepted(
+        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
+    )
+    registry = apply_accepted(registry, remove(A, force=True))
 
-    registry = done(registry, expire(registry, keys(1)[0]))
+    registry = apply_accepted(registry, expire(registry, keys(1)[0]))
 
     assert app(registry).backends == {}
 
 
 def test_expiry_keeps_the_last_active_backend_and_removes_a_drained_one() -> None:
-    registry = done(with_leased(10), patch(keys(10)[0], Fields(state=State.DRAINING)))
-    registry = done(registry, *(patch(k, Fields(weight=0), force=True) for k in keys(10)[2:]))
+    registry = apply_accepted(
+        with_leased(10), patch(keys(10)[0], BackendFields(state=State.DRAINING))
+    )
+    registry = apply_accepted(
+        registry, *(patch(k, BackendFields(weight=0), force=True) for k in keys(10)[2:])
+    )
 
-    registry = done(registry, expire(registry, *keys(10)[:2]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:2]))
 
     assert keys(10)[0] not in app(registry).backends
     assert suspects(registry) == [keys(10)[1]]
@@ -299,7 +309,7 @@ def test_expiry_keeps_the_last_active_backend_and_removes_a_drained_one() -> Non
 def test_a_share_of_up_to_30_percent_expires(leased: int, due: int) -> None:
     registry = with_leased(leased, A)
 
-    registry = done(registry, expire(registry, *keys(due)))
+    registry = apply_accepted(registry, expire(registry, *keys(due)))
 
     assert len(app(registry).backends) == 1 + leased - due
 
@@ -318,33 +328,33 @@ def test_where_more_than_30_percent_are_due_they_become_suspect(leased: int, due
 def test_only_leased_backends_count_for_the_share() -> None:
     registry = with_leased(5, *(f"10.9.0.{number}:80" for number in range(1, 50)))
 
-    assert suspects(done(registry, expire(registry, *keys(2)))) == keys(2)
+    assert suspects(apply_accepted(registry, expire(registry, *keys(2)))) == keys(2)
 
 
 def test_expiries_within_the_last_ttl_count_toward_the_threshold() -> None:
     registry = with_leased(10, A)
-    registry = done(registry, expire(registry, *keys(10)[:2]))
-    registry = done(registry, expire(registry, keys(10)[2], after=TTL / 2))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:2]))
+    registry = apply_accepted(registry, expire(registry, keys(10)[2], after=TTL / 2))
 
-    registry = done(registry, expire(registry, keys(10)[3], after=TTL - 0.1))
+    registry = apply_accepted(registry, expire(registry, keys(10)[3], after=TTL - 0.1))
 
     assert suspects(registry) == [keys(10)[3]]
 
 
 def test_expiries_before_the_last_ttl_do_not_count() -> None:
     registry = with_leased(10, A)
-    registry = done(registry, expire(registry, *keys(10)[:3]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:3]))
 
-    registry = done(registry, expire(registry, *keys(10)[3:5], after=TTL))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[3:5], after=TTL))
 
     assert list(app(registry).backends) == [A, *keys(10)[5:]]
 
 
 def test_suspects_count_toward_the_threshold() -> None:
     registry = with_leased(10, A)
-    registry = done(registry, expire(registry, *keys(10)[:4]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:4]))
 
-    registry = done(registry, expire(registry, keys(10)[4], after=3 * TTL))
+    registry = apply_accepted(registry, expire(registry, keys(10)[4], after=3 * TTL))
 
     assert suspects(registry) == keys(10)[:5]
 
@@ -352,15 +362,15 @@ def test_suspects_count_toward_the_threshold() -> None:
 def test_a_suspect_is_still_routed() -> None:
     registry = with_leased(2)
 
-    registry = done(registry, expire(registry, *keys(2)))
+    registry = apply_accepted(registry, expire(registry, *keys(2)))
 
-    assert all(entry.takes_traffic for entry in app(registry).backends.values())
+    assert all(entry.is_active for entry in app(registry).backends.values())
     assert len(suspects(registry)) == 2
 
 
 def test_suspicion_ends_by_renewal() -> None:
     registry = with_leased(2, A)
-    registry = done(registry, expire(registry, *keys(2)))
+    registry = apply_accepted(registry, expire(registry, *keys(2)))
 
     after, reply = run(registry, renew(keys(2)[0]))
 
@@ -371,28 +381,28 @@ def test_suspicion_ends_by_renewal() -> None:
 
 def test_suspicion_ends_by_registering_again() -> None:
     registry = with_leased(2, A)
-    registry = done(registry, expire(registry, *keys(2)))
+    registry = apply_accepted(registry, expire(registry, *keys(2)))
 
-    registry = done(registry, put(keys(2)[0], Fields(ttl=TTL)))
+    registry = apply_accepted(registry, put(keys(2)[0], BackendFields(ttl=TTL)))
 
     assert suspects(registry) == keys(2)[1:]
 
 
 def test_suspicion_ends_by_removal() -> None:
     registry = with_leased(2, A)
-    registry = done(registry, expire(registry, *keys(2)))
+    registry = apply_accepted(registry, expire(registry, *keys(2)))
 
-    assert suspects(done(registry, remove(keys(2)[0]))) == keys(2)[1:]
+    assert suspects(apply_accepted(registry, remove(keys(2)[0]))) == keys(2)[1:]
 
 
 def test_a_suspect_expires_when_the_share_has_fallen() -> None:
     registry = with_leased(10, A)
-    registry = done(registry, expire(registry, *keys(10)[:4]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:4]))
     still = run(registry, expire(registry, *keys(10)[:4], after=TTL))
     assert still[1].outcome is Outcome.UNCHANGED
 
-    registry = done(registry, renew(keys(10)[0]))
-    registry = done(registry, expire(registry, *keys(10)[1:4], after=2 * TTL))
+    registry = apply_accepted(registry, renew(keys(10)[0]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[1:4], after=2 * TTL))
 
     assert suspects(registry) == []
     assert list(app(registry).backends) == [A, keys(10)[0], *keys(10)[4:]]
@@ -400,10 +410,10 @@ def test_a_suspect_expires_when_the_share_has_fallen() -> None:
 
 def test_clock_jump_does_not_freeze_the_expiry_guard() -> None:
     registry = with_leased(10, A)
-    registry = done(registry, expire(registry, *keys(10)[:3]))
+    registry = apply_accepted(registry, expire(registry, *keys(10)[:3]))
 
     for jump in (3_600.0, -3_600.0):
-        after = done(registry, expire(registry, *keys(10)[3:5], after=jump))
+        after = apply_accepted(registry, expire(registry, *keys(10)[3:5], after=jump))
         assert suspects(after) == []
 
 
@@ -415,4 +425,4 @@ def test_expiry_history_is_limited_and_serialized() -> None:
 
     assert len(app(registry).expired) == PAST_EXPIRIES_MAX
     assert sum(gone.count for gone in app(registry).expired) == count
-    assert registry_from_plain(through_json(to_plain(registry))) == registry
+    assert registry_from_dict(json_round_trip(to_dict(registry))) == registry

@@ -11,30 +11,30 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.registry import (
-    By,
-    Code,
+    AcquireLock,
+    Actor,
     EndLocks,
-    LeaderClocks,
+    LeaderTimers,
     Outcome,
+    RefusalCode,
     Registry,
     ReleaseLock,
-    TakeLock,
     apply,
 )
 from lb.registry import locks as locks_module
-from lb.registry.idempotency import Answers
-from lb.registry.timers import CLAIM_SECONDS, LOOK_SECONDS, WAIT_SLACK
-from registry.harness import done, refused, run
+from lb.registry.idempotency import IdempotencyCache
+from lb.registry.timers import FIRST_RENEWAL_S, SCAN_INTERVAL_S, WAIT_GRACE_S
+from registry.harness import apply_accepted, refusal_code, run
 
-BASE: dict[str, Any] = {"by": By(token="ops", member="a"), "at": 1_000.5}
+BASE: dict[str, Any] = {"by": Actor(token="ops", member="a"), "at": 1_000.5}
 EMPTY = Registry("0" * 32, revision=7)
 TTL = 30.0
 ELECTION = 2.0
 
 
-def take(key: str, lock: str = "nightly", **more: Any) -> TakeLock:
+def take(key: str, lock: str = "nightly", **more: Any) -> AcquireLock:
     said = {"lock": lock, "owner": f"host-{key}", "ttl": TTL, "idempotency_key": key}
-    return TakeLock(**{**BASE, **said, **more})
+    return AcquireLock(**{**BASE, **said, **more})
 
 
 def release(token: int, lock: str = "nightly", **more: Any) -> ReleaseLock:
@@ -58,80 +58,80 @@ def test_second_request_is_refused_and_names_the_holder() -> None:
     after, reply = run(registry, take("b"))
 
     assert reply.refusal is not None
-    assert reply.refusal.code is Code.LOCK_HELD
+    assert reply.refusal.code is RefusalCode.LOCK_HELD
     assert "held by host-a with fencing token 8" in reply.refusal.detail
     assert after.locks == registry.locks
 
 
 def test_waiters_are_served_in_order_with_increasing_tokens() -> None:
-    registry = done(EMPTY, take("a"), take("b", wait=30.0), take("c", wait=30.0))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0), take("c", wait=30.0))
     assert registry.revision == 8, "to wait takes no revision"
 
     for name in "abc":
         assert owner(registry) == f"host-{name}"
         token = registry.locks["nightly"].token
-        registry = done(registry, release(token))
+        registry = apply_accepted(registry, release(token))
         assert registry.revision == token + 1
 
     assert registry.locks == {}
 
 
 def test_an_old_token_releases_nothing() -> None:
-    registry = done(EMPTY, take("a"), take("b", wait=30.0), release(8))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0), release(8))
 
     _, reply = run(registry, release(8))
 
     assert reply.refusal is not None
-    assert reply.refusal.code is Code.LOCK_LOST
+    assert reply.refusal.code is RefusalCode.LOCK_LOST
     assert "held by host-b with fencing token 9" in reply.refusal.detail
-    assert refused(done(registry, release(9)), release(9)) is Code.LOCK_LOST
+    assert refusal_code(apply_accepted(registry, release(9)), release(9)) is RefusalCode.LOCK_LOST
 
 
 def test_operator_can_force_release_of_any_lock() -> None:
-    registry = done(EMPTY, take("a"), take("b", wait=30.0), release(0, force=True))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0), release(0, force=True))
 
     assert owner(registry) == "host-b"
-    assert refused(EMPTY, release(0, force=True)) is Code.NOT_FOUND
+    assert refusal_code(EMPTY, release(0, force=True)) is RefusalCode.NOT_FOUND
 
 
 def test_expired_client_loses_its_lock_and_queue_position() -> None:
-    registry = done(EMPTY, take("a"), *(take(key, wait=30.0) for key in "bcd"))
+    registry = apply_accepted(EMPTY, take("a"), *(take(key, wait=30.0) for key in "bcd"))
 
-    registry = done(registry, end("c"))
+    registry = apply_accepted(registry, end("c"))
     assert registry.revision == 8
-    registry = done(registry, end("a", "b"))
+    registry = apply_accepted(registry, end("a", "b"))
 
     assert owner(registry) == "host-d"
     assert registry.locks["nightly"].waiting == ()
 
 
 def test_expiry_from_a_former_leader_is_ignored() -> None:
-    registry = done(EMPTY, take("a"))
+    registry = apply_accepted(EMPTY, take("a"))
 
     assert apply(registry, end("a", term=3), term=4)[0] is registry
     assert apply(registry, end("a", term=4), term=4)[0].locks == {}
 
 
 def test_repeated_request_returns_the_current_lock_status() -> None:
-    registry = done(EMPTY, take("a"), take("b", wait=30.0))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0))
     again = run(registry, take("a", at=2_000.0))[1]
     waits = run(registry, take("b", wait=30.0))[1]
     assert (again.outcome, waits.outcome) == (Outcome.CREATED, Outcome.QUEUED)
     assert again.repeated
 
-    registry = done(registry, release(8))
+    registry = apply_accepted(registry, release(8))
 
     assert run(registry, take("b", wait=30.0))[1].outcome is Outcome.CREATED
     late, reply = run(registry, take("a"))
     assert reply.refusal is not None
-    assert reply.refusal.code is Code.LOCK_LOST
+    assert reply.refusal.code is RefusalCode.LOCK_LOST
     assert late is registry, "a late copy takes nothing"
 
 
 def test_repeated_request_returns_lock_status_after_key_eviction() -> None:
-    registry = done(EMPTY, take("a"), take("b", wait=30.0))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0))
     # Simulate eviction by ten thousand other writes.
-    registry = replace(registry, answers=Answers())
+    registry = replace(registry, answers=IdempotencyCache())
 
     after, holds = run(registry, take("a"))
     _, waits = run(registry, take("b", wait=30.0))
@@ -163,7 +163,7 @@ def test_invalid_lock_request_is_refused(more: Mapping[str, Any], says: str) -> 
     registry, reply = run(EMPTY, take("a", **more))
 
     assert reply.refusal is not None
-    assert reply.refusal.code is Code.INVALID
+    assert reply.refusal.code is RefusalCode.INVALID
     assert says in reply.refusal.detail
     assert len(reply.refusal.detail) < 200
     assert registry is EMPTY
@@ -172,10 +172,10 @@ def test_invalid_lock_request_is_refused(more: Mapping[str, Any], says: str) -> 
 def test_number_of_locks_and_waiters_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks_module, "LOCKS_MAX", 1)
     monkeypatch.setattr(locks_module, "WAITING_MAX", 1)
-    registry = done(EMPTY, take("a"), take("b", wait=1.0))
+    registry = apply_accepted(EMPTY, take("a"), take("b", wait=1.0))
 
-    assert refused(registry, take("c", wait=1.0)) is Code.TOO_MANY
-    assert refused(registry, take("c", lock="other")) is Code.TOO_MANY
+    assert refusal_code(registry, take("c", wait=1.0)) is RefusalCode.TOO_MANY
+    assert refusal_code(registry, take("c", lock="other")) is RefusalCode.TOO_MANY
 
 
 KEYS = st.sampled_from("abcd")
@@ -207,12 +207,12 @@ class Leader:
     """A registry of locks and the leader's timers."""
 
     def __init__(self, *commands: Any) -> None:
-        self.registry = done(EMPTY, *commands)
-        self.clocks = LeaderClocks()
-        self.clocks.watch(1, self.registry, 0.0, ELECTION)
+        self.registry = apply_accepted(EMPTY, *commands)
+        self.clocks = LeaderTimers()
+        self.clocks.update_term(1, self.registry, 0.0, ELECTION)
 
     def due(self, now: float) -> list[str]:
-        ends = self.clocks.ends(self.registry, now, "a", now)
+        ends = self.clocks.expiry_commands(self.registry, now, "a", now)
         return [request for each in ends if isinstance(each, EndLocks) for _, request in each.ends]
 
     def renew(self, token: int, now: float) -> bool:
@@ -224,7 +224,7 @@ def test_a_new_leader_gives_every_lock_its_whole_ttl_and_an_election_timeout() -
 
     assert leader.due(TTL + ELECTION - 0.01) == []
     assert leader.due(TTL + ELECTION) == ["ops/a"]
-    assert leader.due(TTL + ELECTION + LOOK_SECONDS) == ["ops/a"], "until it is done"
+    assert leader.due(TTL + ELECTION + SCAN_INTERVAL_S) == ["ops/a"], "until it is done"
 
 
 def test_a_lock_lasts_a_ttl_from_its_last_renewal() -> None:
@@ -239,13 +239,13 @@ def test_a_lock_lasts_a_ttl_from_its_last_renewal() -> None:
 
 def test_a_lock_that_was_waited_for_must_be_claimed() -> None:
     leader = Leader(take("a"), take("b", wait=60.0))
-    leader.registry = done(leader.registry, release(8))
+    leader.registry = apply_accepted(leader.registry, release(8))
     assert leader.due(10.0) == []
 
-    assert leader.due(10.0 + CLAIM_SECONDS) == ["ops/b"]
+    assert leader.due(10.0 + FIRST_RENEWAL_S) == ["ops/b"]
 
     claimed = Leader(take("a"), take("b", wait=60.0))
-    claimed.registry = done(claimed.registry, release(8))
+    claimed.registry = apply_accepted(claimed.registry, release(8))
     assert claimed.due(10.0) == []
     assert claimed.renew(9, 12.0)
     assert claimed.due(12.0 + TTL - 0.1) == []
@@ -254,14 +254,14 @@ def test_a_lock_that_was_waited_for_must_be_claimed() -> None:
 def test_waiter_is_dropped_after_its_timeout() -> None:
     leader = Leader(take("a", ttl=3_000.0), take("b", wait=60.0))
 
-    assert leader.due(60.0 + WAIT_SLACK + ELECTION - 0.1) == []
-    assert leader.due(60.0 + WAIT_SLACK + ELECTION + LOOK_SECONDS) == ["ops/b"]
+    assert leader.due(60.0 + WAIT_GRACE_S + ELECTION - 0.1) == []
+    assert leader.due(60.0 + WAIT_GRACE_S + ELECTION + SCAN_INTERVAL_S) == ["ops/b"]
 
 
 def test_holders_get_a_full_ttl_after_a_leader_pause() -> None:
     leader = Leader(take("a"))
 
-    leader.clocks.extend(500.0)
+    leader.clocks.extend_all(500.0)
 
     assert leader.due(500.0 + TTL - 0.1) == []
     assert leader.renew(8, 501.0)
@@ -269,7 +269,7 @@ def test_holders_get_a_full_ttl_after_a_leader_pause() -> None:
 
 def test_former_leader_neither_expires_nor_renews_locks() -> None:
     leader = Leader(take("a"))
-    leader.clocks.watch(0, leader.registry, 1.0, 0.0)
+    leader.clocks.update_term(0, leader.registry, 1.0, 0.0)
 
     assert leader.due(1e9) == []
     assert not leader.renew(8, 1.0)
@@ -277,7 +277,7 @@ def test_former_leader_neither_expires_nor_renews_locks() -> None:
 
 def test_reacquired_lock_gets_a_fresh_ttl() -> None:
     leader = Leader(take("a"))
-    leader.registry = done(leader.registry, release(8), replace(take("c"), ttl=10.0))
+    leader.registry = apply_accepted(leader.registry, release(8), replace(take("c"), ttl=10.0))
 
     assert leader.due(20.0) == []
     assert leader.due(29.9) == []

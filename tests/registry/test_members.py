@@ -5,24 +5,24 @@ from __future__ import annotations
 import pytest
 
 from lb.registry import (
-    By,
-    Changed,
-    Code,
+    Actor,
+    ChangeStamp,
     Member,
     MoveMember,
     Outcome,
+    RefusalCode,
     Registry,
     UnknownCommandError,
     apply,
-    change_member,
+    apply_member_change,
     encode_member,
-    member_named,
-    registry_from_plain,
+    find_member,
+    registry_from_dict,
     state_hash,
-    to_plain,
+    to_dict,
 )
 from lb.registry.values import REMOVED_MAX, digest
-from registry.harness import BY, A, through_json, with_backends
+from registry.harness import BY, A, json_round_trip, with_backends
 
 ADDRESS = "10.0.0.1:9901"
 
@@ -32,30 +32,30 @@ def context(name: str = "", address: str = "") -> bytes:
 
 
 def test_a_member_is_added_promoted_and_removed() -> None:
-    registry = change_member(with_backends(A), "add", 7, context("a", ADDRESS))
-    assert registry.members == {7: Member(7, "a", ADDRESS, False, Changed(BY, 2, 2_000.0))}
+    registry = apply_member_change(with_backends(A), "add", 7, context("a", ADDRESS))
+    assert registry.members == {7: Member(7, "a", ADDRESS, False, ChangeStamp(BY, 2, 2_000.0))}
 
-    registry = change_member(registry, "promote", 7, context())
-    assert registry.members == {7: Member(7, "a", ADDRESS, True, Changed(BY, 3, 2_000.0))}
+    registry = apply_member_change(registry, "promote", 7, context())
+    assert registry.members == {7: Member(7, "a", ADDRESS, True, ChangeStamp(BY, 3, 2_000.0))}
 
-    registry = change_member(registry, "remove", 7, context())
+    registry = apply_member_change(registry, "remove", 7, context())
     assert (registry.members, registry.removed, registry.revision) == ({}, (7,), 4)
 
 
 def test_duplicate_name_resolves_to_the_newer_member() -> None:
-    registry = change_member(Registry("0" * 32), "add", 7, context("a", ADDRESS))
-    registry = change_member(registry, "add", 3, context("a", "10.0.0.2:9901"))
+    registry = apply_member_change(Registry("0" * 32), "add", 7, context("a", ADDRESS))
+    registry = apply_member_change(registry, "add", 3, context("a", "10.0.0.2:9901"))
 
-    member = member_named(registry, "a")
+    member = find_member(registry, "a")
     assert member is not None
     assert member.id == 3
-    assert member_named(registry, "b") is None
+    assert find_member(registry, "b") is None
 
 
 def test_list_of_removed_member_ids_is_limited() -> None:
     registry = Registry("0" * 32)
     for number in range(1, REMOVED_MAX + 3):
-        registry = change_member(registry, "remove", number, context())
+        registry = apply_member_change(registry, "remove", number, context())
 
     assert registry.removed == tuple(range(3, REMOVED_MAX + 3))
 
@@ -66,32 +66,34 @@ def test_list_of_removed_member_ids_is_limited() -> None:
 )
 def test_unreadable_membership_change_raises(what: str, data: bytes) -> None:
     with pytest.raises(UnknownCommandError):
-        change_member(Registry("0" * 32), what, 1, data)
+        apply_member_change(Registry("0" * 32), what, 1, data)
 
 
 def test_member_entry_with_a_long_note_stays_within_its_size_limit() -> None:
-    by = By(token="t" * 63, member="m" * 63, note="\U0001f980" * 1_000)
+    by = Actor(token="t" * 63, member="m" * 63, note="\U0001f980" * 1_000)
 
     assert len(encode_member("n" * 63, "a" * 300, by, 1e10 / 3)) < 4_096
 
 
 def test_members_are_part_of_the_plain_form_and_of_the_hash() -> None:
     before = with_backends(A)
-    after = change_member(before, "add", 7, context("a", ADDRESS))
-    after = change_member(after, "remove", 8, context())
+    after = apply_member_change(before, "add", 7, context("a", ADDRESS))
+    after = apply_member_change(after, "remove", 8, context())
 
-    assert registry_from_plain(through_json(to_plain(after))) == after
+    assert registry_from_dict(json_round_trip(to_dict(after))) == after
     assert state_hash(before) != state_hash(after)
 
 
 def test_a_registry_of_a_newer_level_is_not_read() -> None:
     with pytest.raises(ValueError, match="feature level 99"):
-        registry_from_plain(to_plain(with_backends(A)) | {"level": 99})
+        registry_from_dict(to_dict(with_backends(A)) | {"level": 99})
 
 
 def test_a_member_that_moved_is_found_at_its_new_address() -> None:
-    registry = change_member(Registry(id="g"), "add", 7, encode_member("a", "h:1", By(), 1.0))
-    move = MoveMember(member=7, address="h:2", by=By(member="a"), at=2.0)
+    registry = apply_member_change(
+        Registry(id="g"), "add", 7, encode_member("a", "h:1", Actor(), 1.0)
+    )
+    move = MoveMember(member=7, address="h:2", by=Actor(member="a"), at=2.0)
 
     after, reply = apply(registry, move)
     again, unchanged = apply(after, move)
@@ -106,15 +108,15 @@ def test_a_member_that_moved_is_found_at_its_new_address() -> None:
 def test_address_change_of_an_unknown_member_is_refused() -> None:
     registry = Registry(id="g")
 
-    after, reply = apply(registry, MoveMember(member=7, address="h:2", by=By(), at=2.0))
+    after, reply = apply(registry, MoveMember(member=7, address="h:2", by=Actor(), at=2.0))
 
     assert after is registry
     assert reply.refusal is not None
-    assert reply.refusal.code is Code.NOT_FOUND
+    assert reply.refusal.code is RefusalCode.NOT_FOUND
 
 
 def test_incremental_hash_equals_the_hash_of_the_whole_state() -> None:
     """Members running other versions hash the state in one piece."""
-    member = encode_member("ä", "h:1", By(), 1.0)
-    for registry in (Registry(id="g"), change_member(with_backends(A), "add", 7, member)):
-        assert state_hash(registry) == digest(to_plain(registry))
+    member = encode_member("ä", "h:1", Actor(), 1.0)
+    for registry in (Registry(id="g"), apply_member_change(with_backends(A), "add", 7, member)):
+        assert state_hash(registry) == digest(to_dict(registry))

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    MoveRegistry,
+    MigrateRegistry,
     Outcome,
     Registry,
     apply,
-    registry_from_plain,
-    to_plain,
+    registry_from_dict,
+    to_dict,
 )
 
-BY = By(member="a", source="api")
+BY = Actor(member="a", source="api")
 PLACE = "etcd://10.0.0.9"
 
 
@@ -25,9 +25,9 @@ def upstream(name: str) -> ApplyFile:
 
 def test_migrated_registry_refuses_writes_until_moved_back() -> None:
     registry, _ = apply(Registry(id="g"), upstream("one"))
-    moved, reply = apply(registry, MoveRegistry(by=BY, at=1.0, to=PLACE))
+    moved, reply = apply(registry, MigrateRegistry(by=BY, at=1.0, to=PLACE))
     assert (reply.outcome, moved.revision) == (Outcome.CHANGED, registry.revision + 1)
-    assert registry_from_plain(to_plain(moved)) == moved
+    assert registry_from_dict(to_dict(moved)) == moved
 
     same, reply = apply(moved, upstream("two"))
     assert same is moved
@@ -35,7 +35,7 @@ def test_migrated_registry_refuses_writes_until_moved_back() -> None:
     assert reply.refusal.code == "moved"
     assert PLACE in reply.refusal.detail
 
-    back, _ = apply(moved, MoveRegistry(by=BY, at=1.0))
+    back, _ = apply(moved, MigrateRegistry(by=BY, at=1.0))
     # The key can be reused because its refusal was not recorded.
     after, reply = apply(back, upstream("two"))
     assert reply.refusal is None
@@ -45,6 +45,6 @@ def test_migrated_registry_refuses_writes_until_moved_back() -> None:
 def test_invalid_migration_target_is_refused() -> None:
     registry = Registry(id="g")
     for place in ("x" * 1_001, "\ud800"):
-        same, reply = apply(registry, MoveRegistry(by=BY, at=1.0, to=place))
+        same, reply = apply(registry, MigrateRegistry(by=BY, at=1.0, to=place))
         assert same is registry
         assert reply.refusal is not None

@@ -10,54 +10,54 @@ from hypothesis import strategies as st
 
 from lb.model import State
 from lb.registry import (
-    LEVEL,
+    FEATURE_LEVEL,
+    AcquireLock,
+    Actor,
     ApplyFile,
+    BackendFields,
     BlockClient,
-    By,
     Command,
-    EndIntents,
+    DeclaredBackends,
     EndLocks,
+    EndOverrides,
     EndRollout,
     ExpireLeases,
     ExpireRollout,
-    Fields,
-    LeaderClocks,
-    Membership,
-    OfferRollout,
+    FileBackend,
+    LeaderTimers,
     Outcome,
     PatchBackend,
     PatchUpstream,
+    ProposeRollout,
     PurgeCache,
     PutBackend,
-    RaiseLevel,
+    RaiseFeatureLevel,
     Registry,
     ReleaseLock,
     RemoveBackend,
     RemoveUpstream,
     RenewLease,
     Restore,
-    Said,
+    RolloutStage,
     SetSplit,
-    Stage,
     SyncFile,
-    TakeLock,
     UpstreamEntry,
     VoteOnRollout,
     apply,
-    change_member,
+    apply_member_change,
     decode_command,
     encode_command,
     encode_member,
-    registry_from_plain,
+    registry_from_dict,
     state_hash,
-    to_plain,
+    to_dict,
 )
-from registry.harness import BASE, A, B, C, check, put, through_json, with_backends
+from registry.harness import BASE, A, B, C, check, json_round_trip, put, with_backends
 
 KEYS = st.sampled_from([A, B, C, "blue", "green", "nowhere", ""])
 STATES = st.none() | st.sampled_from(State)
 FIELDS = st.builds(
-    Fields,
+    BackendFields,
     address=st.none() | st.sampled_from([A, B, C, "junk", "\ud800:80"]),
     weight=st.none() | st.integers(0, 3),
     state=STATES,
@@ -67,7 +67,7 @@ FIELDS = st.builds(
 )
 SAID = st.lists(
     st.builds(
-        Said,
+        FileBackend,
         address=st.sampled_from([A, B, C]),
         name=st.none() | st.sampled_from(["blue", "green"]),
         weight=st.integers(0, 2),
@@ -77,7 +77,7 @@ SAID = st.lists(
 ).map(tuple)
 COMMON: dict[str, Any] = {
     "upstream": st.sampled_from(["app", "web"]),
-    "by": st.builds(By, token=st.sampled_from(["", "ops"]), member=st.sampled_from("abc")),
+    "by": st.builds(Actor, token=st.sampled_from(["", "ops"]), member=st.sampled_from("abc")),
     "at": st.floats(0, 2e9),
     "force": st.booleans(),
     "active_min": st.sampled_from([0.0, 0.5]),
@@ -86,13 +86,13 @@ COMMON: dict[str, Any] = {
 }
 ABOUT_NONE: dict[str, Any] = COMMON | {"upstream": st.just("")}
 ROLLOUTS = st.integers(0, 9)
-SAYS = Membership({"app": (Said(B),), "web": None})
+SAYS = DeclaredBackends({"app": (FileBackend(B),), "web": None})
 DUE = st.tuples(st.sampled_from(["app", "web"]), KEYS, st.integers(0, 5))
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(PutBackend, key=KEYS, fields=FIELDS, if_none_match=st.booleans(), **COMMON),
     st.builds(PatchBackend, key=KEYS, fields=FIELDS, lasts=st.none() | st.just(5.0), **COMMON),
     st.builds(
-        EndIntents,
+        EndOverrides,
         due=st.lists(st.tuples(st.just("app"), KEYS, st.just(5.0))).map(tuple),
         **(ABOUT_NONE | {"at": st.just(1e9)}),
     ),
@@ -118,10 +118,10 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         due=st.lists(DUE, max_size=4).map(tuple),
         **ABOUT_NONE,
     ),
-    st.builds(RaiseLevel, level=st.integers(0, LEVEL), **ABOUT_NONE),
+    st.builds(RaiseFeatureLevel, level=st.integers(0, FEATURE_LEVEL), **ABOUT_NONE),
     st.builds(Restore, content=st.just({}), **ABOUT_NONE),
     st.builds(
-        OfferRollout,
+        ProposeRollout,
         name=st.just("lb.toml"),
         config=st.sampled_from(["", "x = 1"]),
         voters=st.just(tuple("abc")),
@@ -146,11 +146,11 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         ExpireRollout,
         rollout=ROLLOUTS,
         term=st.integers(1, 2),
-        stage=st.sampled_from(Stage),
+        stage=st.sampled_from(RolloutStage),
         **ABOUT_NONE,
     ),
     st.builds(
-        TakeLock,
+        AcquireLock,
         lock=st.sampled_from(["x", "y"]),
         owner=st.sampled_from(["", "o"]),
         ttl=st.just(5),
@@ -188,7 +188,9 @@ BY_REVISION = (VoteOnRollout, EndRollout, ExpireRollout)
 CHANGES_OF_MEMBERS = st.tuples(
     st.sampled_from(["add", "promote", "remove"]),
     st.integers(1, 3),
-    st.builds(encode_member, st.sampled_from(["a", "b"]), st.just(A), st.just(By()), st.just(1.0)),
+    st.builds(
+        encode_member, st.sampled_from(["a", "b"]), st.just(A), st.just(Actor()), st.just(1.0)
+    ),
 )
 
 
@@ -201,24 +203,24 @@ def test_commands_give_the_same_result_on_every_member(
     saved: dict[str, Any] = {}
     for number, (drawn, term) in enumerate(commands):
         if number == saved_at:
-            saved = through_json(to_plain(here))
+            saved = json_round_trip(to_dict(here))
         command = replace(drawn, content=saved) if isinstance(drawn, Restore) else drawn
         travelled = decode_command(encode_command(command))
         assert travelled == command
 
         before, (here, reply) = here, apply(here, command, term)
         check(before, here, reply)
-        restored = registry_from_plain(through_json(to_plain(there)))
+        restored = registry_from_dict(json_round_trip(to_dict(there)))
         there, echo = apply(restored, travelled, term)
 
         assert (there, echo) == (here, reply)
         assert state_hash(there) == state_hash(here)
         assert list(there.upstreams) == list(here.upstreams)
         if not command.force and not reply.repeated:
-            nobody_is_left_without(before, here)
+            check_no_upstream_emptied(before, here)
 
 
-def nobody_is_left_without(before: Registry, after: Registry) -> None:
+def check_no_upstream_emptied(before: Registry, after: Registry) -> None:
     """Assert that, without force, a surviving upstream keeps an active backend if it had one."""
     for name, entry in before.upstreams.items():
         if actives(entry) and name in after.upstreams:
@@ -226,7 +228,7 @@ def nobody_is_left_without(before: Registry, after: Registry) -> None:
 
 
 def actives(entry: UpstreamEntry) -> int:
-    return sum(each.takes_traffic for each in entry.backends.values())
+    return sum(each.is_active for each in entry.backends.values())
 
 
 @given(st.lists(st.one_of(COMMANDS, CHANGES_OF_MEMBERS), max_size=14))
@@ -234,7 +236,7 @@ def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
     both = contents = members = Registry("0" * 32)
     for step in steps:
         if isinstance(step, tuple):
-            both, members = change_member(both, *step), change_member(members, *step)
+            both, members = apply_member_change(both, *step), apply_member_change(members, *step)
         elif not isinstance(step.if_match, tuple) and not isinstance(step, BY_REVISION):
             # Only the revisions differ.
             both, _ = apply(both, step, 1)
@@ -244,7 +246,7 @@ def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
     assert both.members.keys() == members.members.keys()
     assert both.removed == members.removed
     assert both.upstreams.keys() == contents.upstreams.keys()
-    assert registry_from_plain(through_json(to_plain(both))) == both
+    assert registry_from_dict(json_round_trip(to_dict(both))) == both
 
 
 @given(st.lists(st.tuples(st.sampled_from("rxpu"), st.integers(0, 5), st.integers(0, 40))))
@@ -253,16 +255,16 @@ def test_lease_lasts_its_ttl_after_the_last_acknowledgement(
 ) -> None:
     """Registrations, renewals, expiries and leader changes occur in any order and at any pace."""
     registry = with_backends(A)
-    clocks, now, promised = LeaderClocks(), 0.0, dict[str, float]()
-    clocks.watch(1, registry, now, 2.0)
+    clocks, now, promised = LeaderTimers(), 0.0, dict[str, float]()
+    clocks.update_term(1, registry, now, 2.0)
     for what, number, tenths in steps:
         now += tenths / 10
         key = f"10.1.0.{number}:80"
         if what == "p":
-            clocks = LeaderClocks()
-            clocks.watch(1, registry, now, 2.0)
+            clocks = LeaderTimers()
+            clocks.update_term(1, registry, now, 2.0)
         elif what == "u" or (what == "r" and not clocks.renew_lease(registry, "app", key, now)):
-            command: Command = put(key, Fields(ttl=5))
+            command: Command = put(key, BackendFields(ttl=5))
             if what == "r":
                 command = RenewLease(key=key, **BASE)
             registry, reply = apply(registry, command, 1)
@@ -271,8 +273,8 @@ def test_lease_lasts_its_ttl_after_the_last_acknowledgement(
         elif what == "r":
             promised[key] = now + 5
         else:
-            for end in clocks.ends(registry, now, "a", now):
+            for end in clocks.expiry_commands(registry, now, "a", now):
                 registry, reply = apply(registry, end, 1)
                 for change in reply.changes:
                     assert promised[change.key] <= now, (change, now)
-        clocks.follow(registry, now)
+        clocks.sync_timers(registry, now)

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from lb.model import PURGES_MAX
-from lb.registry import By, PurgeCache, Registry, Restore, level_of, to_plain
-from lb.registry.commands import Code
+from lb.registry import Actor, PurgeCache, Registry, Restore, required_level, to_dict
+from lb.registry.commands import RefusalCode
 from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX
-from lb.registry.restore import needed_of
-from registry.harness import done, refused
+from lb.registry.restore import restorable_parts
+from registry.harness import apply_accepted, refusal_code
 
-BY = By(token="deploy", member="a")
+BY = Actor(token="deploy", member="a")
 
 
 def purge(*tags: str, **more: Any) -> PurgeCache:
@@ -25,10 +25,10 @@ def remembered(registry: Registry) -> list[tuple[int, str]]:
 
 
 def test_latest_purge_of_each_scope_is_retained() -> None:
-    registry = done(Registry("g"), purge("a", "b", "a"), purge(path="/x"), purge("b"))
+    registry = apply_accepted(Registry("g"), purge("a", "b", "a"), purge(path="/x"), purge("b"))
 
     assert remembered(registry) == [(1, "a"), (2, "/x"), (3, "b")]
-    assert remembered(done(registry, purge("a", path="/x"))) == [
+    assert remembered(apply_accepted(registry, purge("a", path="/x"))) == [
         *remembered(registry),
         (4, "a"),
     ], "less than all of a is no reason to forget all of a"
@@ -37,7 +37,7 @@ def test_latest_purge_of_each_scope_is_retained() -> None:
 def test_oldest_purges_are_evicted() -> None:
     registry = Registry("g")
     for start in range(0, PURGES_MAX + TAGS_MAX, TAGS_MAX):
-        registry = done(registry, purge(*map(str, range(start, start + TAGS_MAX))))
+        registry = apply_accepted(registry, purge(*map(str, range(start, start + TAGS_MAX))))
 
     assert len(registry.purges) == PURGES_MAX
     assert registry.purges[0].tag == str(TAGS_MAX)
@@ -60,23 +60,25 @@ def test_oldest_purges_are_evicted() -> None:
     ids=repr,
 )
 def test_invalid_purge_is_refused(said: PurgeCache) -> None:
-    assert refused(Registry("g"), said) is Code.INVALID
+    assert refusal_code(Registry("g"), said) is RefusalCode.INVALID
 
 
 def test_tags_per_purge_are_limited() -> None:
-    assert refused(Registry("g"), purge(*map(str, range(TAGS_MAX + 1)))) is Code.TOO_MANY
+    assert (
+        refusal_code(Registry("g"), purge(*map(str, range(TAGS_MAX + 1)))) is RefusalCode.TOO_MANY
+    )
 
 
 def test_restore_neither_adds_nor_removes_purges() -> None:
     """Purges concern the responses that instances currently cache."""
-    then = done(Registry("g", level=2), purge("a"))
-    now = done(then, purge("b"))
-    content = needed_of(to_plain(then))
+    then = apply_accepted(Registry("g", level=2), purge("a"))
+    now = apply_accepted(then, purge("b"))
+    content = restorable_parts(to_dict(then))
 
-    after = done(now, Restore(content=content, by=BY, at=2000.0))
+    after = apply_accepted(now, Restore(content=content, by=BY, at=2000.0))
 
     assert after.purges == now.purges
 
 
 def test_purges_require_feature_level_2() -> None:
-    assert level_of(purge("a")) == 2
+    assert required_level(purge("a")) == 2

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from lb.registry import from_plain, to_plain
-from registry.harness import through_json
+from lb.registry import from_dict, to_dict
+from registry.harness import json_round_trip
 from registry.recorded import FILE, course, defaults, kinds, largest
 
 RECORDED: dict[str, Any] = json.loads(FILE.read_text())
@@ -20,9 +20,9 @@ def test_value_serialization_matches_the_recording(name: str) -> None:
     kind = kinds()[name]
     was, by_default = RECORDED["values"].get(name, {}), RECORDED["defaults"].get(name, {})
 
-    assert through_json(to_plain(from_plain(kind, was))) == was, HINT
-    assert by_default.items() <= through_json(defaults(kind)).items(), HINT
-    assert set(was) == set(to_plain(largest(kind))), "`make promises` records what is new"
+    assert json_round_trip(to_dict(from_dict(kind, was))) == was, HINT
+    assert by_default.items() <= json_round_trip(defaults(kind)).items(), HINT
+    assert set(was) == set(to_dict(largest(kind))), "`make promises` records what is new"
 
 
 def test_no_recorded_value_type_is_removed() -> None:

@@ -12,34 +12,34 @@ from next_version import NEXT, next_version
 
 from lb.model import State
 from lb.registry import (
+    AcquireLock,
     BackendChange,
+    BackendFields,
     BlockClient,
-    Changed,
-    Code,
-    EndIntents,
-    Fields,
-    MoveRegistry,
+    BumpRevision,
+    ChangeStamp,
+    EndOverrides,
+    MigrateRegistry,
     Outcome,
     PurgeCache,
     PutBackend,
-    RaiseLevel,
+    RaiseFeatureLevel,
+    RefusalCode,
     Registry,
     RemoveUpstream,
-    Renumber,
     Restore,
     Rollout,
+    RolloutStage,
     SetElection,
     SetSplit,
-    Stage,
     SyncFile,
-    TakeLock,
     apply,
-    change_member,
+    apply_member_change,
     encode_member,
-    to_plain,
+    to_dict,
 )
-from lb.registry.idempotency import ANSWERS_MAX, UNUSED_MAX, Answers, RecordedAnswer
-from lb.registry.revision_bump import LEAP
+from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
+from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.values import PAST_VIEWS_MAX, Vote
 from registry.harness import (
     BASE,
@@ -48,21 +48,21 @@ from registry.harness import (
     B,
     C,
     app,
-    done,
+    apply_accepted,
     first_file,
     intents_due,
+    json_round_trip,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     run,
-    through_json,
     with_backends,
 )
 
 
 def backup(registry: Registry) -> dict[str, Any]:
-    plain: dict[str, Any] = through_json(to_plain(registry))
+    plain: dict[str, Any] = json_round_trip(to_dict(registry))
     return plain
 
 
@@ -82,16 +82,16 @@ def contents(registry: Registry) -> Any:
 
 
 def test_restore_makes_contents_equal_to_the_file_in_one_new_revision() -> None:
-    saved = done(
+    saved = apply_accepted(
         with_backends(A, B),
-        put(C, Fields(ttl=15.0, weight=3)),
-        patch(B, Fields(state=State.DRAINING, labels={"zone": "x"})),
+        put(C, BackendFields(ttl=15.0, weight=3)),
+        patch(B, BackendFields(state=State.DRAINING, labels={"zone": "x"})),
         first_file(A, upstream="web"),
     )
-    later = done(
+    later = apply_accepted(
         saved,
         remove(B),
-        patch(A, Fields(weight=7)),
+        patch(A, BackendFields(weight=7)),
         put("10.0.0.9:80"),
         SyncFile(said=(), force=True, **BASE),
         RemoveUpstream(upstream="web", by=BY, at=1.0),
@@ -102,15 +102,15 @@ def test_restore_makes_contents_equal_to_the_file_in_one_new_revision() -> None:
 
     assert contents(restored) == contents(saved)
     assert reply.outcome is Outcome.CHANGED
-    assert restored.revision > later.revision + LEAP
+    assert restored.revision > later.revision + REVISION_BUMP
     assert BackendChange("10.0.0.9:80", "removed", upstream="app") in reply.changes
     assert BackendChange(A, "removed", upstream="new") in reply.changes
 
 
 def test_restore_is_possible_into_an_empty_registry_of_another_group() -> None:
-    saved = done(with_backends(A, B), put(C), remove(A), put(A))
+    saved = apply_accepted(with_backends(A, B), put(C), remove(A), put(A))
 
-    restored = done(Registry("f" * 32), restore(backup(saved)))
+    restored = apply_accepted(Registry("f" * 32), restore(backup(saved)))
 
     assert contents(restored) == contents(saved)
     assert restored.id == "f" * 32
@@ -120,9 +120,11 @@ def test_restore_is_possible_into_an_empty_registry_of_another_group() -> None:
 def test_restore_keeps_id_members_level_and_answers() -> None:
     saved = with_backends(A)
     member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
-    later = change_member(done(saved, put(B, idempotency_key="k")), "add", 7, member)
+    later = apply_member_change(
+        apply_accepted(saved, put(B, idempotency_key="k")), "add", 7, member
+    )
 
-    restored = done(later, restore(backup(saved) | {"id": "f" * 32}))
+    restored = apply_accepted(later, restore(backup(saved) | {"id": "f" * 32}))
 
     assert (restored.id, restored.members, restored.level) == (later.id, later.members, 1)
     assert run(restored, put(B, idempotency_key="k"))[1].repeated
@@ -130,9 +132,9 @@ def test_restore_keeps_id_members_level_and_answers() -> None:
 
 def test_backend_that_matches_the_backup_keeps_its_revision() -> None:
     saved = with_backends(A, B)
-    later = done(saved, patch(B, Fields(weight=7)))
+    later = apply_accepted(saved, patch(B, BackendFields(weight=7)))
 
-    restored = done(later, restore(backup(saved)))
+    restored = apply_accepted(later, restore(backup(saved)))
 
     revisions = {key: entry.revision for key, entry in app(restored).backends.items()}
     assert revisions == {A: 1, B: restored.revision}
@@ -140,11 +142,11 @@ def test_backend_that_matches_the_backup_keeps_its_revision() -> None:
 
 
 def test_restored_lease_restarts_and_is_not_suspect() -> None:
-    saved = done(with_backends(A), put(B, Fields(ttl=15.0)))
+    saved = apply_accepted(with_backends(A), put(B, BackendFields(ttl=15.0)))
     plain = backup(saved)
     plain["upstreams"]["app"]["backends"][1]["suspect"] = True
 
-    restored = done(saved, remove(B), restore(plain))
+    restored = apply_accepted(saved, remove(B), restore(plain))
 
     assert app(restored).backends[B].suspect is False
     assert app(restored).backends[B].lease > app(saved).backends[B].lease
@@ -154,18 +156,20 @@ def test_restore_with_an_idempotency_key_is_done_once() -> None:
     saved = with_backends(A)
     command = restore(backup(saved), idempotency_key="k")
 
-    registry, reply = run(done(saved, put(B)), command, put(C), command)
+    registry, reply = run(apply_accepted(saved, put(B)), command, put(C), command)
 
     assert reply.repeated
     assert C in app(registry).backends
 
 
 def test_restore_must_not_empty_an_upstream_without_force() -> None:
-    saved = done(with_backends(A), patch(A, Fields(state=State.DISABLED), force=True))
-    later = done(saved, patch(A, Fields(state=State.ACTIVE)))
+    saved = apply_accepted(
+        with_backends(A), patch(A, BackendFields(state=State.DISABLED), force=True)
+    )
+    later = apply_accepted(saved, patch(A, BackendFields(state=State.ACTIVE)))
 
-    assert refused(later, restore(backup(saved))) is Code.WOULD_EMPTY
-    assert not app(done(later, restore(backup(saved), force=True))).backends[A].takes_traffic
+    assert refusal_code(later, restore(backup(saved))) is RefusalCode.WOULD_EMPTY
+    assert not app(apply_accepted(later, restore(backup(saved), force=True))).backends[A].is_active
 
 
 STAY = {  # Fields that a restore leaves unchanged, with reasons.
@@ -183,24 +187,26 @@ STAY = {  # Fields that a restore leaves unchanged, with reasons.
 
 def full() -> Registry:
     """Return a registry with data of every kind. Extend it when a kind is added."""
-    rolled_out = Rollout(2, Changed(BY, 2, 2_000.0), Stage.IN_FORCE, "new", "config", {"a": Vote()})
+    rolled_out = Rollout(
+        2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()}
+    )
     member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
     before = replace(with_backends(A), rollouts=(rolled_out,), removed=(9,))
-    return done(
-        replace(change_member(before, "add", 7, member), moved="", election="paxos"),
-        put(B, Fields(ttl=15.0), idempotency_key="k"),
+    return apply_accepted(
+        replace(apply_member_change(before, "add", 7, member), moved="", election="paxos"),
+        put(B, BackendFields(ttl=15.0), idempotency_key="k"),
         SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
         BlockClient(client="203.0.113.7", lasts=7_200.0, by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
-        TakeLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
-        MoveRegistry(to="etcd://there", by=BY, at=2_000.0),
+        AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
+        MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
     )
 
 
 def test_a_restore_brings_back_every_kind_of_data_that_a_backup_has() -> None:
     with next_version():
         saved, empty = replace(full(), level=NEXT), Registry("f" * 32, level=NEXT)
-        restored = done(empty, restore(backup(saved)))
+        restored = apply_accepted(empty, restore(backup(saved)))
 
     def plain(registry: Registry, kind: str) -> Any:
         return backup(registry).get(kind)
@@ -212,7 +218,7 @@ def test_a_restore_brings_back_every_kind_of_data_that_a_backup_has() -> None:
         elif kind == "granted":
             assert restored.granted > saved.granted  # Leases restart.
         elif kind == "revision":
-            assert restored.revision > saved.revision + LEAP
+            assert restored.revision > saved.revision + REVISION_BUMP
         elif kind == "upstreams":
             assert contents(restored) == contents(saved)
         else:
@@ -226,7 +232,7 @@ def without_stamps(plain: Any) -> Any:
 
 
 def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
-    saved = done(
+    saved = apply_accepted(
         with_backends(A),
         SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
     )
@@ -239,58 +245,69 @@ def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
     same, reply = run(fresh, restore(backup(replace(saved, splits={}))))
     assert reply.outcome is Outcome.CHANGED
     assert contents(same) == contents(fresh)
-    assert refused(same, patch(A, Fields(weight=2), if_match=(1,))) is Code.PRECONDITION_FAILED
-    assert same.revision > saved.revision + LEAP
+    assert (
+        refusal_code(same, patch(A, BackendFields(weight=2), if_match=(1,)))
+        is RefusalCode.PRECONDITION_FAILED
+    )
+    assert same.revision > saved.revision + REVISION_BUMP
 
 
 def test_client_blocked_after_the_backup_stays_blocked() -> None:
     def block(client: str, at: float) -> BlockClient:
         return BlockClient(client=client, lasts=600.0, by=BY, at=at)
 
-    saved = done(with_backends(A), block("10.1.1.1", 2_000.0))
-    later = done(replace(saved, blocks={}), block("10.1.1.2", 2_500.0))
+    saved = apply_accepted(with_backends(A), block("10.1.1.1", 2_000.0))
+    later = apply_accepted(replace(saved, blocks={}), block("10.1.1.2", 2_500.0))
 
-    assert set(done(later, restore(backup(saved), at=2_550.0)).blocks) == {"10.1.1.1", "10.1.1.2"}
-    assert set(done(later, restore(backup(saved), at=2_700.0)).blocks) == {"10.1.1.2"}
+    assert set(apply_accepted(later, restore(backup(saved), at=2_550.0)).blocks) == {
+        "10.1.1.1",
+        "10.1.1.2",
+    }
+    assert set(apply_accepted(later, restore(backup(saved), at=2_700.0)).blocks) == {"10.1.1.2"}
 
 
 def test_two_restores_of_one_backup_never_give_the_same_revision() -> None:
     saved = with_backends(A)
-    first = done(Registry("1" * 32), restore(backup(saved), at=5_000.0))
+    first = apply_accepted(Registry("1" * 32), restore(backup(saved), at=5_000.0))
     for weight in range(2, 100):
-        first = done(first, put(A, Fields(weight=weight)))
+        first = apply_accepted(first, put(A, BackendFields(weight=weight)))
 
-    second = done(Registry("2" * 32), restore(backup(saved), at=5_001.0))
+    second = apply_accepted(Registry("2" * 32), restore(backup(saved), at=5_001.0))
 
     assert second.revision > first.revision
 
 
 def test_renumbering_invalidates_all_earlier_revisions() -> None:
-    before = done(
+    before = apply_accepted(
         with_backends(A, B),
         SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
     )
-    after = done(before, Renumber(told=70, by=BY, at=2_000.0))
+    after = apply_accepted(before, BumpRevision(told=70, by=BY, at=2_000.0))
 
-    assert after.revision >= 70 + LEAP
+    assert after.revision >= 70 + REVISION_BUMP
     assert contents(after) == contents(before)
-    assert refused(after, patch(A, Fields(weight=2), if_match=(1,))) is Code.PRECONDITION_FAILED
+    assert (
+        refusal_code(after, patch(A, BackendFields(weight=2), if_match=(1,)))
+        is RefusalCode.PRECONDITION_FAILED
+    )
     known: list[Any] = [*app(after).backends.values(), after.splits["r"].changed, app(after)]
     assert {each.revision for each in known} == {after.revision}
 
 
 def test_election_algorithm_is_stored_in_the_registry() -> None:
-    registry = done(with_backends(A), SetElection(rule="paxos", by=BY, at=1.0))
+    registry = apply_accepted(with_backends(A), SetElection(rule="paxos", by=BY, at=1.0))
     assert registry.election == "paxos"
     assert run(registry, SetElection(rule="paxos", by=BY, at=1.0))[1].outcome is Outcome.UNCHANGED
 
 
-CHANGED = to_plain(Changed(BY, 1, 1.0))
+CHANGED = to_dict(ChangeStamp(BY, 1, 1.0))
 
 
 def spoilt(path: str, value: Any) -> Any:
     """Return a backup with the value at `path` replaced."""
-    plain: Any = backup(done(with_backends(A), put(B, Fields(ttl=15.0, labels={"x": "y"}))))
+    plain: Any = backup(
+        apply_accepted(with_backends(A), put(B, BackendFields(ttl=15.0, labels={"x": "y"})))
+    )
     inner = plain
     *way, last = path.replace("backend", "upstreams/app/backends/1").split("/")
     for step in way:
@@ -337,16 +354,18 @@ def spoilt(path: str, value: Any) -> Any:
     ],
 )
 def test_invalid_backup_is_refused(content: Any) -> None:
-    assert refused(with_backends(A), restore(content)) is Code.INVALID
+    assert refusal_code(with_backends(A), restore(content)) is RefusalCode.INVALID
 
 
 def test_temporary_override_is_restored_and_expires() -> None:
-    saved = done(with_backends(A, B), patch(A, Fields(state=State.DRAINING), lasts=60.0))
+    saved = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(state=State.DRAINING), lasts=60.0)
+    )
 
-    registry = done(with_backends(A, B), restore(backup(saved)))
+    registry = apply_accepted(with_backends(A, B), restore(backup(saved)))
 
     due = intents_due(registry, 9_000.0)
-    ended = done(registry, EndIntents(by=BY, at=9_000.0, due=due))
+    ended = apply_accepted(registry, EndOverrides(by=BY, at=9_000.0, due=due))
     assert app(ended).backends[A].state is State.ACTIVE
 
 
@@ -356,7 +375,7 @@ def test_temporary_override_is_restored_and_expires() -> None:
 def test_the_level_is_raised_and_never_lowered() -> None:
     registry = with_backends(A)
 
-    registry, reply = run(registry, RaiseLevel(level=1, by=BY, at=1.0))
+    registry, reply = run(registry, RaiseFeatureLevel(level=1, by=BY, at=1.0))
 
     assert (registry.level, reply.outcome) == (1, Outcome.UNCHANGED)
 
@@ -365,64 +384,67 @@ def test_a_raised_level_takes_no_revision() -> None:
     before = with_backends(A)
 
     with next_version():
-        after, reply = apply(before, RaiseLevel(level=NEXT, by=BY, at=1.0))
+        after, reply = apply(before, RaiseFeatureLevel(level=NEXT, by=BY, at=1.0))
 
     assert (after.level, after.revision, reply.outcome) == (NEXT, before.revision, Outcome.CHANGED)
-    assert apply(after, RaiseLevel(level=1, by=BY, at=1.0))[0] is after
+    assert apply(after, RaiseFeatureLevel(level=1, by=BY, at=1.0))[0] is after
 
 
-@pytest.mark.parametrize("kind", [RaiseLevel, Restore])
+@pytest.mark.parametrize("kind", [RaiseFeatureLevel, Restore])
 def test_registry_wide_command_must_not_name_an_upstream(kind: Any) -> None:
-    more: dict[str, Any] = {"level": 1} if kind is RaiseLevel else {"content": {}}
+    more: dict[str, Any] = {"level": 1} if kind is RaiseFeatureLevel else {"content": {}}
 
-    assert refused(with_backends(A), kind(upstream="app", by=BY, at=1.0, **more)) is Code.INVALID
+    assert (
+        refusal_code(with_backends(A), kind(upstream="app", by=BY, at=1.0, **more))
+        is RefusalCode.INVALID
+    )
 
 
 # --- Stored responses -------------------------------------------------------------------------
 
 
-def answer(number: int) -> RecordedAnswer:
-    return RecordedAnswer(f"digest {number}", "changed", number)
+def answer(number: int) -> RecordedResult:
+    return RecordedResult(f"digest {number}", "changed", number)
 
 
-def answered(numbers: Iterable[int], answers: Answers | None = None) -> Answers:
-    answers = answers or Answers()
+def answered(numbers: Iterable[int], answers: IdempotencyCache | None = None) -> IdempotencyCache:
+    answers = answers or IdempotencyCache()
     for number in numbers:
-        answers = answers.with_answer(f"k{number}", answer(number))
+        answers = answers.with_result(f"k{number}", answer(number))
     return answers
 
 
 def test_stored_responses_are_ordered_and_the_oldest_are_evicted() -> None:
     gone = UNUSED_MAX + 3  # By then every retained entry has been copied once.
-    answers = answered(range(ANSWERS_MAX + gone))
+    answers = answered(range(RESULTS_MAX + gone))
 
-    assert len(answers) == ANSWERS_MAX
-    assert list(answers) == [f"k{number}" for number in range(gone, gone + ANSWERS_MAX)]
+    assert len(answers) == RESULTS_MAX
+    assert list(answers) == [f"k{number}" for number in range(gone, gone + RESULTS_MAX)]
     assert answers[f"k{gone}"] == answer(gone)
     assert f"k{gone - 1}" not in answers
 
 
 def test_storing_a_response_does_not_change_earlier_registries() -> None:
-    before = answered(range(ANSWERS_MAX))
-    after = before.with_answer("new", answer(-1)).with_answer("k0", answer(-2))
-    other = before.with_answer("new", answer(-3))
+    before = answered(range(RESULTS_MAX))
+    after = before.with_result("new", answer(-1)).with_result("k0", answer(-2))
+    other = before.with_result("new", answer(-3))
 
     assert "new" not in before
     assert before["k0"] == answer(0)
     assert (after["new"], after["k0"], other["new"]) == (answer(-1), answer(-2), answer(-3))
     assert "k0" not in other
-    assert len(before) == len(after) == len(other) == ANSWERS_MAX
-    assert list(before) == [f"k{number}" for number in range(ANSWERS_MAX)]
+    assert len(before) == len(after) == len(other) == RESULTS_MAX
+    assert list(before) == [f"k{number}" for number in range(RESULTS_MAX)]
 
 
 def test_stored_responses_behave_the_same_after_serialization() -> None:
     """Evicted entries are not serialized and must not affect behavior."""
-    one = answered(range(ANSWERS_MAX + 77))
-    other = Answers.from_plain(through_json(one.to_plain()))
+    one = answered(range(RESULTS_MAX + 77))
+    other = IdempotencyCache.from_dict(json_round_trip(one.to_dict()))
 
-    for number in range(ANSWERS_MAX + 77, ANSWERS_MAX + 500):
-        one = one.with_answer(f"k{number}", answer(number))
-        other = other.with_answer(f"k{number}", answer(number))
+    for number in range(RESULTS_MAX + 77, RESULTS_MAX + 500):
+        one = one.with_result(f"k{number}", answer(number))
+        other = other.with_result(f"k{number}", answer(number))
         assert len(one) == len(other)
 
     assert list(one.items()) == list(other.items())
@@ -430,35 +452,35 @@ def test_stored_responses_behave_the_same_after_serialization() -> None:
 
 def test_responses_can_be_serialized_while_others_are_added() -> None:
     """A thread switch can occur at any garbage collection."""
-    answers = Answers()
+    answers = IdempotencyCache()
     for number in range(2 * UNUSED_MAX):
-        answers = answers.with_answer(str(number), RecordedAnswer("", "", number))
-    branch = answers.with_answer("a", RecordedAnswer("", "", 0))
-    pieces, usual = answers.pieces(), gc.get_threshold()
+        answers = answers.with_result(str(number), RecordedResult("", "", number))
+    branch = answers.with_result("a", RecordedResult("", "", 0))
+    pieces, usual = answers.json_chunks(), gc.get_threshold()
     for _ in range(10):
         next(pieces)
 
-    def go_on(phase: str, _: dict[str, int]) -> None:
+    def resume(phase: str, _: dict[str, int]) -> None:
         if phase == "start":
             next(pieces, None)
 
-    gc.callbacks.append(go_on)
+    gc.callbacks.append(resume)
     gc.set_threshold(50)
     try:
-        other = answers.with_answer(
-            "b", RecordedAnswer("", "", 0)
+        other = answers.with_result(
+            "b", RecordedResult("", "", 0)
         )  # A second sequence derived from that one.
     finally:
         gc.set_threshold(*usual)
-        gc.callbacks.remove(go_on)
+        gc.callbacks.remove(resume)
     assert [*branch][:-1] == [*other][:-1]
 
 
 def test_each_idempotency_key_is_stored() -> None:
     registry = with_backends(A)
     for number in range(3):
-        command: PutBackend = put(B, Fields(weight=number), idempotency_key=f"k{number}")
-        registry = done(registry, command)
+        command: PutBackend = put(B, BackendFields(weight=number), idempotency_key=f"k{number}")
+        registry = apply_accepted(registry, command)
 
     assert list(registry.answers) == ["ops/k0", "ops/k1", "ops/k2"]
 
@@ -468,10 +490,10 @@ def test_repeated_write_returns_its_original_response(
     labels: dict[str, str | None],
 ) -> None:
     """With a later write's ETag, the next If-Match would silently overwrite that write."""
-    first_put = put(B, Fields(weight=2, labels=labels), idempotency_key="first")
+    first_put = put(B, BackendFields(weight=2, labels=labels), idempotency_key="first")
     registry, first = run(with_backends(A), first_put)
-    for later in (patch(B, Fields(weight=7)), remove(B)):
-        registry = done(registry, later)
+    for later in (patch(B, BackendFields(weight=7)), remove(B)):
+        registry = apply_accepted(registry, later)
 
         again = run(registry, first_put)[1]
 
@@ -481,9 +503,9 @@ def test_repeated_write_returns_its_original_response(
 
 def test_stored_response_for_a_large_backend_keeps_its_etag() -> None:
     labels: dict[str, str | None] = {f"{number}": "x" * 250 for number in range(20)}
-    first_put = put(B, Fields(labels=labels), idempotency_key="first")
+    first_put = put(B, BackendFields(labels=labels), idempotency_key="first")
     registry, first = run(with_backends(A), first_put)
 
-    again = run(done(registry, patch(B, Fields(weight=7))), first_put)[1]
+    again = run(apply_accepted(registry, patch(B, BackendFields(weight=7))), first_put)[1]
 
     assert (again.etag, again.revision) == (first.etag, first.revision)

@@ -11,37 +11,37 @@ from hypothesis import strategies as st
 
 from lb.model import State
 from lb.registry import (
-    By,
-    Code,
+    Actor,
+    BackendFields,
     Command,
+    DeclaredBackends,
     EndRollout,
     ExpireRollout,
-    Fields,
-    LeaderClocks,
-    Membership,
-    OfferRollout,
+    FileBackend,
+    LeaderTimers,
     Outcome,
+    ProposeRollout,
+    RefusalCode,
     Registry,
     Rollout,
-    Said,
-    Stage,
+    RolloutStage,
     VoteOnRollout,
     apply,
     state_hash,
 )
-from lb.registry.rollouts import VOTE_SECONDS_MAX
+from lb.registry.rollouts import VOTE_TIMEOUT_S
 from lb.registry.values import ROLLOUTS_MAX
 from registry.harness import (
     A,
     B,
     C,
     app,
+    apply_accepted,
     check,
-    done,
     first_file,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     with_backends,
 )
@@ -50,16 +50,16 @@ TERM = 3
 CONFIG = 'listener.web.address = ":8080"'
 
 
-def says(*addresses: str, **more: Any) -> Membership:
-    return Membership({"app": tuple(map(Said, addresses))}, **more)
+def says(*addresses: str, **more: Any) -> DeclaredBackends:
+    return DeclaredBackends({"app": tuple(map(FileBackend, addresses))}, **more)
 
 
-def offer(member: str = "a", **more: Any) -> OfferRollout:
+def offer(member: str = "a", **more: Any) -> ProposeRollout:
     fields: dict[str, Any] = {"name": "new.toml", "config": CONFIG, "voters": ("a", "b", "c")}
-    return OfferRollout(by=By("ops", member), at=9.0, **fields | more)
+    return ProposeRollout(by=Actor("ops", member), at=9.0, **fields | more)
 
 
-def yes(registry: Registry, member: str, what: Membership | None = None) -> VoteOnRollout:
+def yes(registry: Registry, member: str, what: DeclaredBackends | None = None) -> VoteOnRollout:
     what = what or says(A, B)
     told = what if member == "a" else None
     return vote(registry, member, digest=what.digest(), says=told)
@@ -67,19 +67,19 @@ def yes(registry: Registry, member: str, what: Membership | None = None) -> Vote
 
 def vote(registry: Registry, member: str, **more: Any) -> VoteOnRollout:
     return VoteOnRollout(
-        rollout=registry.rollouts[-1].id, by=By(member=member, source="rollout"), at=10.0, **more
+        rollout=registry.rollouts[-1].id, by=Actor(member=member, source="rollout"), at=10.0, **more
     )
 
 
 def end(registry: Registry, how: str) -> EndRollout:
-    return EndRollout(rollout=registry.rollouts[-1].id, how=how, by=By("ops", "b"), at=11.0)
+    return EndRollout(rollout=registry.rollouts[-1].id, how=how, by=Actor("ops", "b"), at=11.0)
 
 
-def expire(registry: Registry, stage: Stage, term: int = TERM) -> ExpireRollout:
+def expire(registry: Registry, stage: RolloutStage, term: int = TERM) -> ExpireRollout:
     return ExpireRollout(rollout=registry.rollouts[-1].id, stage=stage, term=term, at=12.0)
 
 
-def play(registry: Registry, script: str, what: Membership | None = None) -> Registry:
+def play(registry: Registry, script: str, what: DeclaredBackends | None = None) -> Registry:
     """Apply a script of one word per command; a trailing `!` marks an expected refusal."""
     for word in script.split():
         bare = word.rstrip("!")
@@ -94,16 +94,16 @@ def play(registry: Registry, script: str, what: Membership | None = None) -> Reg
             case "-a" | "-b" | "-c":
                 command = vote(registry, bare[1], no="no certificate")
             case "late-vote":
-                command = expire(registry, Stage.VOTING)
+                command = expire(registry, RolloutStage.VOTING)
             case "unconfirmed":
-                command = expire(registry, Stage.UNCONFIRMED)
+                command = expire(registry, RolloutStage.UNCONFIRMED)
             case _:
                 command = end(registry, bare)
         before = registry
         registry, reply = apply(registry, command, TERM)
         check(before, registry, reply)
         assert (reply.outcome is Outcome.REFUSED) == word.endswith("!"), (word, reply.refusal)
-        assert len([each for each in registry.rollouts if each.stage is Stage.VOTING]) <= 1
+        assert len([each for each in registry.rollouts if each.stage is RolloutStage.VOTING]) <= 1
         assert len([each for each in registry.rollouts if each.is_active]) <= 1
     return registry
 
@@ -111,43 +111,61 @@ def play(registry: Registry, script: str, what: Membership | None = None) -> Reg
 @pytest.mark.parametrize(
     ("script", "stage", "why"),
     [
-        ("offer a b", Stage.VOTING, ""),
-        ("offer a b c", Stage.IN_FORCE, ""),
-        ("offer c b a", Stage.IN_FORCE, ""),  # The proposer may vote last.
-        ("offer a -b", Stage.ABORTED, "b: no certificate"),
-        ("offer a -b c", Stage.ABORTED, "b: no certificate"),  # One rejection aborts immediately.
-        ("offer a a a", Stage.VOTING, ""),  # A repeated vote counts once.
-        ("offer a -a b c", Stage.IN_FORCE, ""),  # A member's first vote counts.
-        ("offer d! a b c", Stage.IN_FORCE, ""),  # d is not a participant.
-        ("offer a b late-vote", Stage.ABORTED, "c did not validate the config within 20 s"),
-        ("offer a b late-vote c", Stage.ABORTED, "c did not validate the config within 20 s"),
-        ("offer a b c late-vote", Stage.IN_FORCE, ""),  # The last vote arrived in time.
-        ("offer offer! a b c", Stage.IN_FORCE, ""),
-        ("offer rollback a b c", Stage.ABORTED, "cancelled by an operator"),
-        ("offer confirm!", Stage.VOTING, ""),
-        ("trial a b c", Stage.UNCONFIRMED, ""),
-        ("trial a b c late-vote", Stage.UNCONFIRMED, ""),  # The timeout was for an earlier stage.
-        ("trial a b c offer!", Stage.UNCONFIRMED, ""),
-        ("trial a b c release!", Stage.UNCONFIRMED, ""),
-        ("trial a b c confirm confirm unconfirmed", Stage.IN_FORCE, ""),
-        ("trial a b c unconfirmed", Stage.REVERTED, "the rollout was not confirmed within 60 s"),
+        ("offer a b", RolloutStage.VOTING, ""),
+        ("offer a b c", RolloutStage.ACTIVE, ""),
+        ("offer c b a", RolloutStage.ACTIVE, ""),  # The proposer may vote last.
+        ("offer a -b", RolloutStage.ABORTED, "b: no certificate"),
         (
-            "trial a b c unconfirmed confirm!",
-            Stage.REVERTED,
+            "offer a -b c",
+            RolloutStage.ABORTED,
+            "b: no certificate",
+        ),  # One rejection aborts immediately.
+        ("offer a a a", RolloutStage.VOTING, ""),  # A repeated vote counts once.
+        ("offer a -a b c", RolloutStage.ACTIVE, ""),  # A member's first vote counts.
+        ("offer d! a b c", RolloutStage.ACTIVE, ""),  # d is not a participant.
+        ("offer a b late-vote", RolloutStage.ABORTED, "c did not validate the config within 20 s"),
+        (
+            "offer a b late-vote c",
+            RolloutStage.ABORTED,
+            "c did not validate the config within 20 s",
+        ),
+        ("offer a b c late-vote", RolloutStage.ACTIVE, ""),  # The last vote arrived in time.
+        ("offer offer! a b c", RolloutStage.ACTIVE, ""),
+        ("offer rollback a b c", RolloutStage.ABORTED, "cancelled by an operator"),
+        ("offer confirm!", RolloutStage.VOTING, ""),
+        ("trial a b c", RolloutStage.UNCONFIRMED, ""),
+        (
+            "trial a b c late-vote",
+            RolloutStage.UNCONFIRMED,
+            "",
+        ),  # The timeout was for an earlier stage.
+        ("trial a b c offer!", RolloutStage.UNCONFIRMED, ""),
+        ("trial a b c release!", RolloutStage.UNCONFIRMED, ""),
+        ("trial a b c confirm confirm unconfirmed", RolloutStage.ACTIVE, ""),
+        (
+            "trial a b c unconfirmed",
+            RolloutStage.REVERTED,
             "the rollout was not confirmed within 60 s",
         ),
-        ("offer a b c rollback", Stage.REVERTED, "rolled back by an operator"),
-        ("offer a b c rollback rollback!", Stage.REVERTED, "rolled back by an operator"),
-        ("offer a b c release", Stage.RELEASED, ""),
-        ("offer a b c release rollback!", Stage.RELEASED, ""),
+        (
+            "trial a b c unconfirmed confirm!",
+            RolloutStage.REVERTED,
+            "the rollout was not confirmed within 60 s",
+        ),
+        ("offer a b c rollback", RolloutStage.REVERTED, "rolled back by an operator"),
+        ("offer a b c rollback rollback!", RolloutStage.REVERTED, "rolled back by an operator"),
+        ("offer a b c release", RolloutStage.DETACHED, ""),
+        ("offer a b c release rollback!", RolloutStage.DETACHED, ""),
     ],
 )
-def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: Stage, why: str) -> None:
+def test_vote_sequence_leads_to_the_expected_stage(
+    script: str, stage: RolloutStage, why: str
+) -> None:
     registry = play(with_backends(A), script)
     rollout = registry.rollouts[-1]
     assert (rollout.stage, rollout.why) == (stage, why)
-    assert (rollout.ended is None) == (rollout.is_active or stage is Stage.VOTING)
-    kept = stage in (Stage.VOTING, Stage.UNCONFIRMED, Stage.IN_FORCE)
+    assert (rollout.ended is None) == (rollout.is_active or stage is RolloutStage.VOTING)
+    kept = stage in (RolloutStage.VOTING, RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
     assert bool(rollout.config) == kept, "a config that no instance uses is not stored"
 
 
@@ -160,19 +178,19 @@ def test_rollout_activates_and_updates_the_view_in_one_revision() -> None:
     view = app(after).view
     assert view is not None
     assert set(view.said) == {A, B}
-    assert after.in_force is not None
-    assert after.in_force.since is not None
-    assert after.in_force.since.revision == after.revision == app(after).revision
+    assert after.active_rollout is not None
+    assert after.active_rollout.since is not None
+    assert after.active_rollout.since.revision == after.revision == app(after).revision
 
 
 def test_rollout_that_would_empty_an_upstream_is_aborted() -> None:
-    start = done(with_backends(A, B), patch(A, Fields(state=State.DISABLED)))
+    start = apply_accepted(with_backends(A, B), patch(A, BackendFields(state=State.DISABLED)))
     registry = play(start, "offer a b c", says(A))
-    assert registry.rollouts[-1].stage is Stage.ABORTED
+    assert registry.rollouts[-1].stage is RolloutStage.ABORTED
     assert registry.rollouts[-1].why == "app would be left without an active backend"
     assert registry.upstreams == start.upstreams
     forced, _ = apply(start, offer(force=True))
-    assert play(forced, "a b c", says(A)).in_force is not None
+    assert play(forced, "a b c", says(A)).active_rollout is not None
 
 
 def test_active_min_is_taken_from_the_new_config() -> None:
@@ -188,7 +206,9 @@ def test_abort_reason_names_the_instance_with_different_backends() -> None:
 
 def test_proposer_must_supply_the_backend_lists() -> None:
     registry = play(with_backends(A), "offer")
-    assert refused(registry, vote(registry, "a", digest=says(A).digest())) is Code.INVALID
+    assert (
+        refusal_code(registry, vote(registry, "a", digest=says(A).digest())) is RefusalCode.INVALID
+    )
 
 
 @pytest.mark.parametrize(
@@ -209,35 +229,35 @@ def test_proposer_must_supply_the_backend_lists() -> None:
     ids=str,
 )
 def test_invalid_offer_is_refused(wrong: dict[str, Any]) -> None:
-    assert refused(with_backends(A), offer(**wrong)) is Code.INVALID
+    assert refusal_code(with_backends(A), offer(**wrong)) is RefusalCode.INVALID
 
 
 def test_backends_are_as_they_were_after_a_revert() -> None:
-    start = done(
+    start = apply_accepted(
         with_backends(A, B),
-        patch(A, Fields(state=State.DRAINING, labels={"rack": "7"})),
-        patch(B, Fields(weight=5)),
+        patch(A, BackendFields(state=State.DRAINING, labels={"rack": "7"})),
+        patch(B, BackendFields(weight=5)),
     )
-    changed = Membership({"app": (Said(B, weight=9), Said(C))})
+    changed = DeclaredBackends({"app": (FileBackend(B, weight=9), FileBackend(C))})
     there = play(start, "trial a b c", changed)
     assert {key: each.weight for key, each in app(there).backends.items()} == {B: 9, C: 1}
     back = play(there, "unconfirmed")
     assert back.revision == there.revision + 1
     was, now = app(start).backends, app(back).backends
     assert {key: replace(each, changed=was[key].changed) for key, each in now.items()} == was
-    assert back.in_force is None
+    assert back.active_rollout is None
 
 
 def test_revert_restores_an_upstream_that_had_no_file_backends() -> None:
     """Otherwise reverted backends would keep serving and the next file would look outdated."""
     back = play(Registry("0" * 32), "offer a b c rollback", says(C))
     assert (app(back).backends, app(back).view) == ({}, None)
-    assert set(app(done(back, first_file(A))).backends) == {A}
+    assert set(app(apply_accepted(back, first_file(A))).backends) == {A}
 
 
 def test_revert_needs_no_votes_and_keeps_api_changes() -> None:
     there = play(with_backends(A, B), "offer a b c", says(B))
-    there = done(there, remove(B, force=True), put(C))
+    there = apply_accepted(there, remove(B, force=True), put(C))
     back = play(there, "rollback")
     assert set(app(back).backends) == {A, C}
 
@@ -246,53 +266,53 @@ def test_revert_is_limited_to_retained_rollouts() -> None:
     registry = play(with_backends(A), "offer a b c offer a b c offer a b c")
     first, second, third = registry.rollouts
     assert (first.config, second.config, third.config) == ("", CONFIG, CONFIG)
-    assert second.stage is Stage.REPLACED
+    assert second.stage is RolloutStage.REPLACED
     registry = play(registry, "rollback")
-    assert registry.in_force is not None
-    assert registry.in_force.id == second.id
-    gone = EndRollout(rollout=second.id, how="rollback", by=By("ops", "a"), at=1.0)
-    assert refused(registry, gone) is Code.ROLLOUT_OVER
+    assert registry.active_rollout is not None
+    assert registry.active_rollout.id == second.id
+    gone = EndRollout(rollout=second.id, how="rollback", by=Actor("ops", "a"), at=1.0)
+    assert refusal_code(registry, gone) is RefusalCode.ROLLOUT_FINISHED
 
 
 def test_revert_targets_the_rollout_active_at_commit_time() -> None:
     registry = play(with_backends(A), "offer a b c trial")
     first, second = registry.rollouts
-    release = EndRollout(rollout=first.id, how="release", by=By("ops", "a"), at=1.0)
-    registry = play(done(registry, release), "a b c unconfirmed")
+    release = EndRollout(rollout=first.id, how="release", by=Actor("ops", "a"), at=1.0)
+    registry = play(apply_accepted(registry, release), "a b c unconfirmed")
     assert registry.rollouts[-1].id == second.id
-    assert registry.rollouts[-1].stage is Stage.REVERTED
-    assert registry.in_force is None
+    assert registry.rollouts[-1].stage is RolloutStage.REVERTED
+    assert registry.active_rollout is None
 
 
 def test_history_keeps_the_newest_rollouts_and_the_active_one() -> None:
     registry = play(with_backends(A), "offer a b c " + "offer -a " * (ROLLOUTS_MAX + 5))
     assert len(registry.rollouts) == ROLLOUTS_MAX
-    assert registry.in_force is registry.rollouts[0]
+    assert registry.active_rollout is registry.rollouts[0]
 
 
 def test_timeout_from_a_former_leader_is_ignored() -> None:
     registry = play(with_backends(A), "trial a b c")
-    after, reply = apply(registry, expire(registry, Stage.UNCONFIRMED, term=TERM - 1), TERM)
+    after, reply = apply(registry, expire(registry, RolloutStage.UNCONFIRMED, term=TERM - 1), TERM)
     assert reply.outcome is Outcome.UNCHANGED
     assert after is registry
 
 
 def test_timeouts_use_the_leaders_clock() -> None:
-    clocks = LeaderClocks()
+    clocks = LeaderTimers()
 
-    def due(registry: Registry, now: float) -> list[Stage]:
-        ends = clocks.ends(registry, now, "a", now)
+    def due(registry: Registry, now: float) -> list[RolloutStage]:
+        ends = clocks.expiry_commands(registry, now, "a", now)
         return [each.stage for each in ends if isinstance(each, ExpireRollout)]
 
-    clocks.watch(TERM, with_backends(A), 0.0, 0.0)
+    clocks.update_term(TERM, with_backends(A), 0.0, 0.0)
     voting = play(with_backends(A), "trial a b")
     assert due(voting, 100.0) == []
-    assert due(voting, 100.0 + VOTE_SECONDS_MAX) == [Stage.VOTING]
+    assert due(voting, 100.0 + VOTE_TIMEOUT_S) == [RolloutStage.VOTING]
     trial = play(voting, "c")
     assert due(trial, 130.0) == [], "another wait, another time"
-    clocks.watch(TERM + 1, trial, 185.0, 0.0)
+    clocks.update_term(TERM + 1, trial, 185.0, 0.0)
     assert due(trial, 191.0) == [], "a new leader gives it all its time"
-    assert due(trial, 246.0) == [Stage.UNCONFIRMED]
+    assert due(trial, 246.0) == [RolloutStage.UNCONFIRMED]
     assert due(play(trial, "confirm"), 900.0) == []
 
 
@@ -313,14 +333,14 @@ def test_rollout_invariants_hold_in_any_order(words: list[str]) -> None:
         for rollout in registry.rollouts:
             if rollout.since is not None:
                 assert all(vote is not None and not vote.no for vote in rollout.votes.values())
-        if (rollout_in_force := registry.in_force) is not None:
-            assert_kept(registry, rollout_in_force)
+        if (active_rollout := registry.active_rollout) is not None:
+            assert_kept(registry, active_rollout)
 
 
 def assert_kept(registry: Registry, rollout: Rollout) -> None:
     assert rollout.config
     before = [each for each in registry.rollouts if each.id == rollout.over]
-    assert all(each.stage is not Stage.ABORTED for each in before)
+    assert all(each.stage is not RolloutStage.ABORTED for each in before)
 
 
 def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its_reason() -> None:
@@ -329,6 +349,6 @@ def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its
     assert rollout.why
 
     reworded = replace(registry, rollouts=(replace(rollout, why="old wording"),))
-    reverted = replace(registry, rollouts=(replace(rollout, stage=Stage.REVERTED),))
+    reverted = replace(registry, rollouts=(replace(rollout, stage=RolloutStage.REVERTED),))
 
     assert state_hash(reworded) == state_hash(registry) != state_hash(reverted)

@@ -8,31 +8,40 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import BackendEntry, Code, EndIntents, Fields, PatchBackend, Registry
-from lb.registry.timed_changes import DUE_MAX, IntentClock, intents
+from lb.registry import (
+    BackendEntry,
+    BackendFields,
+    EndOverrides,
+    PatchBackend,
+    RefusalCode,
+    Registry,
+)
+from lb.registry.timed_changes import DUE_MAX, OverrideTimers, iter_overrides
 from registry.harness import (
     A,
     B,
     app,
-    done,
+    apply_accepted,
     first_file,
     intents_due,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     run,
     with_backends,
 )
 
-DRAINING = Fields(state=State.DRAINING)
-DISABLED = Fields(state=State.DISABLED)
+DRAINING = BackendFields(state=State.DRAINING)
+DISABLED = BackendFields(state=State.DISABLED)
 AT = 1_000.5  # The time at which the kit's commands are proposed.
 
 
 def over(registry: Registry, now: float) -> Registry:
     """Expire the overrides that a leader would expire at `now`."""
-    return done(registry, EndIntents(by=put(A).by, at=now, due=intents_due(registry, now)))
+    return apply_accepted(
+        registry, EndOverrides(by=put(A).by, at=now, due=intents_due(registry, now))
+    )
 
 
 def of(registry: Registry, key: str = A) -> BackendEntry:
@@ -40,7 +49,7 @@ def of(registry: Registry, key: str = A) -> BackendEntry:
 
 
 def test_temporary_drain_expires() -> None:
-    registry = done(with_backends(A, B), patch(A, DRAINING, lasts=60.0))
+    registry = apply_accepted(with_backends(A, B), patch(A, DRAINING, lasts=60.0))
     assert of(registry).state is State.DRAINING
     assert of(registry).until == AT + 60
 
@@ -56,15 +65,15 @@ class Watched:
 
     def __init__(self) -> None:
         self.registry = with_backends(A, B)
-        self.clock = IntentClock()
+        self.clock = OverrideTimers()
 
     def say(self, command: PatchBackend, now: float) -> None:
         self.registry, reply = run(self.registry, command)
         assert reply.backend is not None
-        self.clock.begin(command, reply.backend, now)
+        self.clock.start_timer(command, reply.backend, now)
 
     def due(self, now: float) -> bool:
-        return bool(self.clock.due(intents(self.registry), now, wall=AT + now))
+        return bool(self.clock.expired_overrides(iter_overrides(self.registry), now, wall=AT + now))
 
 
 @pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
@@ -80,7 +89,7 @@ def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -
 def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: float) -> None:
     watched = Watched()
     watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
-    watched.say(patch(A, Fields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
+    watched.say(patch(A, BackendFields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
 
     assert not watched.due(3_599.0)
     assert watched.due(3_600.0)
@@ -95,10 +104,10 @@ def test_repeated_drain_may_shorten_the_duration() -> None:
 
 
 def test_stacked_overrides_restore_the_original_values() -> None:
-    registry = done(
+    registry = apply_accepted(
         with_backends(A, B),
         patch(A, DRAINING, lasts=60.0),
-        patch(A, Fields(state=State.DISABLED, weight=5), lasts=10.0),
+        patch(A, BackendFields(state=State.DISABLED, weight=5), lasts=10.0),
     )
 
     after = of(over(registry, AT + 10))
@@ -107,10 +116,10 @@ def test_stacked_overrides_restore_the_original_values() -> None:
 
 
 def test_a_drain_is_not_aborted_by_another_weight() -> None:
-    registry = done(
+    registry = apply_accepted(
         with_backends(A, B),
         patch(A, DRAINING, lasts=3_600.0),
-        patch(A, Fields(weight=5), lasts=60.0),
+        patch(A, BackendFields(weight=5), lasts=60.0),
     )
 
     assert intents_due(registry, AT + 60) == ()
@@ -136,7 +145,7 @@ def test_overrides_expired_per_command_are_limited() -> None:
     ("meanwhile", "state", "weight"),
     [
         (patch(A, DRAINING), State.DRAINING, 1),
-        (patch(A, Fields(weight=7)), State.ACTIVE, 7),
+        (patch(A, BackendFields(weight=7)), State.ACTIVE, 7),
         (put(A), State.ACTIVE, 1),
         (put(A, DISABLED), State.DISABLED, 1),
     ],
@@ -144,8 +153,8 @@ def test_overrides_expired_per_command_are_limited() -> None:
 def test_permanent_change_survives_expiry_of_an_override(
     meanwhile: Any, state: State, weight: int
 ) -> None:
-    begun = patch(A, Fields(state=State.DRAINING, weight=3), lasts=60.0)
-    registry = done(with_backends(A, B), begun, meanwhile)
+    begun = patch(A, BackendFields(state=State.DRAINING, weight=3), lasts=60.0)
+    registry = apply_accepted(with_backends(A, B), begun, meanwhile)
 
     after = of(over(registry, AT + 60))
 
@@ -154,12 +163,12 @@ def test_permanent_change_survives_expiry_of_an_override(
 
 def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
     said = of(with_backends(A, B))
-    registry = done(with_backends(A, B), patch(A, Fields(weight=3), lasts=60.0))
+    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=3), lasts=60.0))
     view = app(registry).view
     assert view is not None
     before = tuple(view.said.values())
     after = tuple(type(each)(each.address, weight=9) for each in before)
-    registry = done(registry, first_file().__class__(**_file(before, after)))
+    registry = apply_accepted(registry, first_file().__class__(**_file(before, after)))
 
     assert of(over(registry, AT + 60)).weight == 9
     assert said.weight == 1
@@ -171,10 +180,10 @@ def _file(before: Any, after: Any) -> dict[str, Any]:
 
 
 def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
-    registry = done(
+    registry = apply_accepted(
         with_backends(A, B),
         patch(A, DRAINING),
-        patch(A, Fields(state=State.ACTIVE), lasts=60.0),
+        patch(A, BackendFields(state=State.ACTIVE), lasts=60.0),
         remove(B),
     )
 
@@ -189,9 +198,9 @@ def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
         (DRAINING, 0),
         (DRAINING, 367 * 86_400.0),
         (DRAINING, True),
-        (Fields(labels={"a": "b"}), 60.0),
-        (Fields(ttl=15.0), 60.0),
+        (BackendFields(labels={"a": "b"}), 60.0),
+        (BackendFields(ttl=15.0), 60.0),
     ],
 )
-def test_invalid_temporary_override_is_refused(fields: Fields, lasts: float) -> None:
-    assert refused(with_backends(A, B), patch(A, fields, lasts=lasts)) is Code.INVALID
+def test_invalid_temporary_override_is_refused(fields: BackendFields, lasts: float) -> None:
+    assert refusal_code(with_backends(A, B), patch(A, fields, lasts=lasts)) is RefusalCode.INVALID

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lb.registry import Fields, LeaderClocks, Registry, RenewLease, apply
+from lb.registry import BackendFields, LeaderTimers, Registry, RenewLease, apply
 from lb.registry import timers as clocks_module
-from registry.harness import BASE, A, B, app, done, first_file, put, remove, with_backends
+from registry.harness import BASE, A, B, app, apply_accepted, first_file, put, remove, with_backends
 
 TTL = 15.0
-GATHER = clocks_module.GATHER_SECONDS
+GATHER = clocks_module.BATCH_WINDOW_S
 ELECTION = 2.0
 ONE, TWO, THREE, FOUR = (f"10.1.0.{number}:80" for number in range(1, 5))
 
@@ -20,28 +20,28 @@ class Leader:
     def __init__(self, *keys: str) -> None:
         self.registry: Registry = with_backends(A)
         for key in keys:
-            self.registry = done(self.registry, put(key, Fields(ttl=TTL)))
-        self.clocks = LeaderClocks()
-        self.clocks.watch(1, self.registry, 0.0, ELECTION)
+            self.registry = apply_accepted(self.registry, put(key, BackendFields(ttl=TTL)))
+        self.clocks = LeaderTimers()
+        self.clocks.update_term(1, self.registry, 0.0, ELECTION)
 
     def register(self, key: str, now: float, ttl: float = TTL) -> None:
-        self.follow(done(self.registry, put(key, Fields(ttl=ttl))), now)
+        self.follow(apply_accepted(self.registry, put(key, BackendFields(ttl=ttl))), now)
 
     def follow(self, registry: Registry, now: float) -> None:
         self.registry = registry
-        self.clocks.follow(registry, now)
+        self.clocks.sync_timers(registry, now)
 
     def renew(self, key: str, now: float) -> bool:
         return self.clocks.renew_lease(self.registry, "app", key, now)
 
     def due(self, now: float) -> list[str]:
-        ends = self.clocks.ends(self.registry, now, "a", now)
+        ends = self.clocks.expiry_commands(self.registry, now, "a", now)
         return [key for end in ends for _, key, _ in getattr(end, "due", ())]
 
     def expire(self, now: float) -> list[str]:
         """Propose what is due, and apply it."""
         gone: list[str] = []
-        for command in self.clocks.ends(self.registry, now, "a", now):
+        for command in self.clocks.expiry_commands(self.registry, now, "a", now):
             after, reply = apply(self.registry, command, 1)
             self.follow(after, now)
             gone += [change.key for change in reply.changes if change.what == "removed"]
@@ -116,17 +116,17 @@ def test_lease_does_not_expire_early_when_another_expires() -> None:
 def test_removed_backend_does_not_expire() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
-    leader.follow(done(leader.registry, remove(ONE)), 1.0)
+    leader.follow(apply_accepted(leader.registry, remove(ONE)), 1.0)
 
     assert leader.due(TTL + GATHER) == []
-    assert not leader.clocks.are_busy
+    assert not leader.clocks.has_timers
     assert not leader.renew(ONE, 2.0)
 
 
 def test_backend_whose_lease_was_cleared_does_not_expire() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
-    leader.follow(done(leader.registry, put(ONE)), 1.0)
+    leader.follow(apply_accepted(leader.registry, put(ONE)), 1.0)
 
     assert leader.due(TTL + GATHER) == []
 
@@ -139,10 +139,10 @@ def test_renewal_during_a_proposed_expiry_is_decided_by_the_registry() -> None:
     """Otherwise the lease would be promised a full TTL and expire immediately afterwards."""
     leader = Leader()
     leader.register(ONE, 0.0)
-    [end] = leader.clocks.ends(leader.registry, TTL + GATHER, "a", 0.0)
+    [end] = leader.clocks.expiry_commands(leader.registry, TTL + GATHER, "a", 0.0)
 
     assert not leader.renew(ONE, TTL + GATHER + 0.1)
-    leader.follow(done(leader.registry, RenewLease(key=ONE, **BASE)), TTL + GATHER + 0.2)
+    leader.follow(apply_accepted(leader.registry, RenewLease(key=ONE, **BASE)), TTL + GATHER + 0.2)
     late, _ = apply(leader.registry, end, 1)
 
     assert ONE in app(late).backends
@@ -166,7 +166,7 @@ def test_a_suspect_is_proposed_again_and_expires_when_the_share_has_fallen() -> 
     first = TTL + GATHER
     assert leader.expire(first) == []
     assert not leader.renew(TWO, first + 1.0)
-    leader.follow(done(leader.registry, RenewLease(key=TWO, **BASE)), first + 1.0)
+    leader.follow(apply_accepted(leader.registry, RenewLease(key=TWO, **BASE)), first + 1.0)
     assert leader.renew(TWO, first + TTL)
 
     assert leader.expire(first + TTL + GATHER) == [ONE]
@@ -178,7 +178,7 @@ def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
         now = float(second)
         for key in renewing if second % (TTL / 3) == 0 else ():
             if not leader.renew(key, now):
-                leader.follow(done(leader.registry, RenewLease(key=key, **BASE)), now)
+                leader.follow(apply_accepted(leader.registry, RenewLease(key=key, **BASE)), now)
         leader.expire(now)
         if not set(app(leader.registry).backends) - {A, *renewing}:
             return now
@@ -241,7 +241,7 @@ def test_a_new_leader_does_not_renew_a_suspect_automatically() -> None:
     leader.register(TWO, 0.0)
     leader.expire(TTL + GATHER)
 
-    leader.clocks.watch(2, leader.registry, 500.0, ELECTION)
+    leader.clocks.update_term(2, leader.registry, 500.0, ELECTION)
 
     assert not leader.renew(ONE, 501.0)
 
@@ -253,7 +253,7 @@ def test_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
     leader.register(TWO, 5.0)
     assert leader.due(TTL + GATHER) == [ONE]
 
-    leader.clocks.extend(19.0)
+    leader.clocks.extend_all(19.0)
 
     assert not leader.renew(ONE, 19.5)
     assert TWO not in leader.due(19.0 + TTL - 0.01)
@@ -263,7 +263,7 @@ def test_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
 def test_former_leader_proposes_nothing() -> None:
     leader = Leader(ONE)
 
-    leader.clocks.watch(0, leader.registry, 0.5, 0.0)
+    leader.clocks.update_term(0, leader.registry, 0.5, 0.0)
     leader.register(TWO, 1.0)
 
     assert leader.due(1_000.0) == []
@@ -277,8 +277,8 @@ def test_expiry_batch_does_not_split_an_upstream(
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 0.0)
-    registry = done(leader.registry, first_file(B, upstream="web"))
-    leader.follow(done(registry, put(B, Fields(ttl=TTL), upstream="web")), 0.0)
+    registry = apply_accepted(leader.registry, first_file(B, upstream="web"))
+    leader.follow(apply_accepted(registry, put(B, BackendFields(ttl=TTL), upstream="web")), 0.0)
 
     assert leader.due(TTL + GATHER) == [ONE, TWO]
     assert leader.due(TTL + GATHER) == [B]
@@ -289,6 +289,6 @@ def test_timers_of_removed_leases_are_dropped_early() -> None:
     for number in range(20):
         key = f"10.1.0.{number}:80"
         leader.register(key, 0.0, ttl=86_400.0)
-        leader.follow(done(leader.registry, remove(key)), 0.0)
+        leader.follow(apply_accepted(leader.registry, remove(key)), 0.0)
 
-        assert len(leader.clocks._leases.ends) == 1
+        assert len(leader.clocks._leases.deadlines) == 1

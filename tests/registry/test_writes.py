@@ -8,18 +8,18 @@ import pytest
 
 from lb.model import State
 from lb.registry import (
+    Actor,
     BackendChange,
-    By,
-    Code,
+    BackendFields,
     Command,
-    Fields,
     Outcome,
+    RefusalCode,
     Registry,
     RemoveUpstream,
     Source,
     apply,
 )
-from lb.registry.idempotency import ANSWERS_MAX, RecordedAnswer
+from lb.registry.idempotency import RESULTS_MAX, RecordedResult
 from registry.harness import (
     BASE,
     BY,
@@ -27,12 +27,12 @@ from registry.harness import (
     B,
     C,
     app,
-    done,
+    apply_accepted,
     edit,
     first_file,
     patch,
     put,
-    refused,
+    refusal_code,
     remove,
     run,
     with_backends,
@@ -45,7 +45,7 @@ def test_each_change_increments_the_revision() -> None:
     registry = with_backends(A, B)
     assert registry.revision == 1
 
-    registry = done(registry, put(C), patch(A, Fields(weight=3)), remove(B))
+    registry = apply_accepted(registry, put(C), patch(A, BackendFields(weight=3)), remove(B))
 
     assert registry.revision == 4
     assert app(registry).revision == 4
@@ -53,14 +53,14 @@ def test_each_change_increments_the_revision() -> None:
 
 
 def test_no_op_write_returns_the_current_revision() -> None:
-    registry = done(with_backends(A, B), put(C), put(C, upstream="app"))
+    registry = apply_accepted(with_backends(A, B), put(C), put(C, upstream="app"))
     assert registry.revision == 2
 
     for command in (
         put(C),
-        patch(A, Fields()),
-        patch(A, Fields(weight=1, state=State.ACTIVE, backup=False, labels={})),
-        edit({A: Fields(weight=1), B: Fields()}),
+        patch(A, BackendFields()),
+        patch(A, BackendFields(weight=1, state=State.ACTIVE, backup=False, labels={})),
+        edit({A: BackendFields(weight=1), B: BackendFields()}),
         edit({}),
     ):
         after, reply = run(registry, command)
@@ -69,14 +69,16 @@ def test_no_op_write_returns_the_current_revision() -> None:
 
 
 def test_an_upstream_has_the_revision_of_its_own_last_change() -> None:
-    registry = done(with_backends(A), first_file(A, upstream="web"), put(B, upstream="web"))
+    registry = apply_accepted(
+        with_backends(A), first_file(A, upstream="web"), put(B, upstream="web")
+    )
 
     assert app(registry).revision == 1
     assert registry.upstreams["web"].revision == 3
 
 
 def test_each_backend_shows_who_changed_it_when_and_why() -> None:
-    registry = done(with_backends(A, B), patch(A, Fields(weight=2), at=2_000.25))
+    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=2), at=2_000.25))
 
     changed = app(registry).backends[A].changed
     assert (changed.by, changed.revision, changed.at) == (BY, 2, 2_000.25)
@@ -98,7 +100,9 @@ def test_put_adds_a_backend_by_address() -> None:
 
 
 def test_put_adds_a_backend_by_name() -> None:
-    registry = done(with_backends(A), put("blue", Fields(address=B, state=State.DRAINING)))
+    registry = apply_accepted(
+        with_backends(A), put("blue", BackendFields(address=B, state=State.DRAINING))
+    )
 
     backend = app(registry).backends["blue"]
     assert (backend.key, backend.address, backend.state) == ("blue", B, State.DRAINING)
@@ -106,17 +110,19 @@ def test_put_adds_a_backend_by_name() -> None:
 
 def test_a_name_needs_an_address_the_first_time() -> None:
     registry = with_backends(A)
-    assert refused(registry, put("blue")) is Code.INVALID
+    assert refusal_code(registry, put("blue")) is RefusalCode.INVALID
 
-    registry = done(registry, put("blue", Fields(address=B)), put("blue", Fields(weight=2)))
+    registry = apply_accepted(
+        registry, put("blue", BackendFields(address=B)), put("blue", BackendFields(weight=2))
+    )
 
     assert app(registry).backends["blue"].address == B
 
 
 def test_a_new_address_under_the_same_name_is_a_change() -> None:
-    registry = done(with_backends(A), put("blue", Fields(address=B)))
+    registry = apply_accepted(with_backends(A), put("blue", BackendFields(address=B)))
 
-    after, reply = run(registry, put("blue", Fields(address=C)))
+    after, reply = run(registry, put("blue", BackendFields(address=C)))
 
     assert list(app(after).backends) == [A, "blue"]
     assert reply.changes == (BackendChange("blue", "changed", ("address",)),)
@@ -125,15 +131,15 @@ def test_a_new_address_under_the_same_name_is_a_change() -> None:
 def test_backend_keyed_by_address_cannot_have_another_address() -> None:
     registry = with_backends(A)
 
-    assert refused(registry, put(A, Fields(address=B))) is Code.INVALID
-    assert refused(registry, patch(A, Fields(address=B))) is Code.INVALID
+    assert refusal_code(registry, put(A, BackendFields(address=B))) is RefusalCode.INVALID
+    assert refusal_code(registry, patch(A, BackendFields(address=B))) is RefusalCode.INVALID
 
 
 def test_put_resets_omitted_fields_to_defaults() -> None:
-    said = Fields(weight=5, backup=True, labels={"rack": "7"})
-    registry = done(with_backends(A), put(B, said))
+    said = BackendFields(weight=5, backup=True, labels={"rack": "7"})
+    registry = apply_accepted(with_backends(A), put(B, said))
 
-    registry = done(registry, put(B, Fields(weight=2)))
+    registry = apply_accepted(registry, put(B, BackendFields(weight=2)))
 
     backend = app(registry).backends[B]
     assert (backend.weight, backend.backup, backend.labels) == (2, False, {})
@@ -141,12 +147,12 @@ def test_put_resets_omitted_fields_to_defaults() -> None:
 
 def test_put_keeps_state_unless_named() -> None:
     """This ensures that registering again never undoes a drain."""
-    registry = done(with_backends(A, B), patch(B, Fields(state=State.DRAINING)))
+    registry = apply_accepted(with_backends(A, B), patch(B, BackendFields(state=State.DRAINING)))
 
-    registry = done(registry, put(B, Fields(weight=2)))
+    registry = apply_accepted(registry, put(B, BackendFields(weight=2)))
     assert app(registry).backends[B].state is State.DRAINING
 
-    registry = done(registry, put(B, Fields(state=State.ACTIVE)))
+    registry = apply_accepted(registry, put(B, BackendFields(state=State.ACTIVE)))
     assert app(registry).backends[B].state is State.ACTIVE
 
 
@@ -159,7 +165,9 @@ def test_put_on_a_file_backend_transfers_it_to_the_api() -> None:
 
 
 def test_patch_leaves_the_source() -> None:
-    registry = done(with_backends(A, B), patch(A, Fields(weight=4, state=State.DISABLED)))
+    registry = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(weight=4, state=State.DISABLED))
+    )
 
     assert app(registry).backends[A].source is Source.FILE
 
@@ -168,11 +176,13 @@ def test_patch_leaves_the_source() -> None:
 
 
 def test_patch_changes_only_the_given_fields() -> None:
-    said = Fields(weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING)
-    registry = done(with_backends(A), put("blue", replace(said, address=B)))
+    said = BackendFields(
+        weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING
+    )
+    registry = apply_accepted(with_backends(A), put("blue", replace(said, address=B)))
 
     labels = {"rack": None, "row": "2"}
-    registry, reply = run(registry, patch("blue", Fields(weight=0, labels=labels)))
+    registry, reply = run(registry, patch("blue", BackendFields(weight=0, labels=labels)))
 
     backend = app(registry).backends["blue"]
     assert (backend.address, backend.weight, backend.backup) == (B, 0, True)
@@ -190,26 +200,27 @@ def test_removal_is_immediate() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        patch(C, Fields(weight=2)),
+        patch(C, BackendFields(weight=2)),
         remove(C),
-        edit({A: Fields(weight=2), C: Fields(weight=2)}),
-        edit({A: Fields(weight=2), C: None}),
+        edit({A: BackendFields(weight=2), C: BackendFields(weight=2)}),
+        edit({A: BackendFields(weight=2), C: None}),
         put(A, upstream="ap"),
-        patch(A, Fields(), upstream="ap"),
+        patch(A, BackendFields(), upstream="ap"),
         remove(A, upstream="ap"),
         edit({}, upstream="ap"),
         RemoveUpstream(**{**BASE, "upstream": "ap"}),
     ],
 )
 def test_missing_target_returns_not_found(command: Command) -> None:
-    assert refused(with_backends(A, B), command) is Code.NOT_FOUND
+    assert refusal_code(with_backends(A, B), command) is RefusalCode.NOT_FOUND
 
 
 def test_several_backends_change_in_one_revision() -> None:
     registry = with_backends(A, B, C)
 
     after, reply = run(
-        registry, edit({A: Fields(state=State.DRAINING), B: None, C: Fields(weight=7)})
+        registry,
+        edit({A: BackendFields(state=State.DRAINING), B: None, C: BackendFields(weight=7)}),
     )
 
     assert after.revision == 2
@@ -223,79 +234,89 @@ def test_several_backends_change_in_one_revision() -> None:
 
 
 def test_multi_backend_edit_is_atomic() -> None:
-    edits = {A: Fields(weight=9), B: Fields(address=C)}
+    edits = {A: BackendFields(weight=9), B: BackendFields(address=C)}
 
-    assert refused(with_backends(A, B), edit(edits)) is Code.INVALID
+    assert refusal_code(with_backends(A, B), edit(edits)) is RefusalCode.INVALID
 
 
 def test_blue_becomes_green_in_one_revision() -> None:
     """Only the result is validated; no backend is active midway."""
-    registry = done(
-        with_backends("10.0.0.1:80"), put("green", Fields(address=B, state=State.DISABLED))
+    registry = apply_accepted(
+        with_backends("10.0.0.1:80"), put("green", BackendFields(address=B, state=State.DISABLED))
     )
 
-    done(registry, edit({A: Fields(state=State.DRAINING), "green": Fields(state=State.ACTIVE)}))
+    apply_accepted(
+        registry,
+        edit({A: BackendFields(state=State.DRAINING), "green": BackendFields(state=State.ACTIVE)}),
+    )
 
 
 # --- Conditions -------------------------------------------------------------------------------
 
 
 def test_if_match_takes_the_upstreams_revision_or_the_backends() -> None:
-    registry = done(with_backends(A, B), patch(A, Fields(weight=2)), patch(B, Fields(weight=2)))
+    registry = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(weight=2)), patch(B, BackendFields(weight=2))
+    )
     assert app(registry).revision == 3
 
     for fit in ((3,), (2,), (9, 2), "*"):
-        done(registry, patch(A, Fields(weight=5), if_match=fit))
-        done(registry, put(A, Fields(weight=5), if_match=fit))
-        done(registry, remove(A, if_match=fit))
+        apply_accepted(registry, patch(A, BackendFields(weight=5), if_match=fit))
+        apply_accepted(registry, put(A, BackendFields(weight=5), if_match=fit))
+        apply_accepted(registry, remove(A, if_match=fit))
     for unfit in ((1,), (4,), ()):
-        assert refused(registry, patch(A, Fields(), if_match=unfit)) is Code.PRECONDITION_FAILED
-        assert refused(registry, put(A, if_match=unfit)) is Code.PRECONDITION_FAILED
-        assert refused(registry, remove(A, if_match=unfit)) is Code.PRECONDITION_FAILED
+        assert (
+            refusal_code(registry, patch(A, BackendFields(), if_match=unfit))
+            is RefusalCode.PRECONDITION_FAILED
+        )
+        assert refusal_code(registry, put(A, if_match=unfit)) is RefusalCode.PRECONDITION_FAILED
+        assert refusal_code(registry, remove(A, if_match=unfit)) is RefusalCode.PRECONDITION_FAILED
 
 
 def test_if_match_of_several_backends_is_the_upstreams_revision() -> None:
-    registry = done(with_backends(A, B), patch(A, Fields(weight=2)), patch(B, Fields(weight=2)))
-    edits = {A: Fields(weight=7)}
+    registry = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(weight=2)), patch(B, BackendFields(weight=2))
+    )
+    edits = {A: BackendFields(weight=7)}
 
-    done(registry, edit(edits, if_match=(3,)))
-    done(registry, edit(edits, if_match="*"))
-    assert refused(registry, edit(edits, if_match=(2,))) is Code.PRECONDITION_FAILED
+    apply_accepted(registry, edit(edits, if_match=(3,)))
+    apply_accepted(registry, edit(edits, if_match="*"))
+    assert refusal_code(registry, edit(edits, if_match=(2,))) is RefusalCode.PRECONDITION_FAILED
 
 
 def test_if_match_on_a_missing_backend() -> None:
     registry = with_backends(A)
 
-    done(registry, put(B, if_match=(1,)))  # Nothing in the upstream has changed.
-    assert refused(registry, put(B, if_match="*")) is Code.PRECONDITION_FAILED
-    assert refused(registry, put(B, if_match=(7,))) is Code.PRECONDITION_FAILED
+    apply_accepted(registry, put(B, if_match=(1,)))  # Nothing in the upstream has changed.
+    assert refusal_code(registry, put(B, if_match="*")) is RefusalCode.PRECONDITION_FAILED
+    assert refusal_code(registry, put(B, if_match=(7,))) is RefusalCode.PRECONDITION_FAILED
     # A precondition is ignored if the response would be 404 anyway (RFC 9110, 13.2.1).
-    assert refused(registry, patch(B, Fields(), if_match=(7,))) is Code.NOT_FOUND
-    assert refused(registry, remove(B, if_match=(7,))) is Code.NOT_FOUND
+    assert refusal_code(registry, patch(B, BackendFields(), if_match=(7,))) is RefusalCode.NOT_FOUND
+    assert refusal_code(registry, remove(B, if_match=(7,))) is RefusalCode.NOT_FOUND
 
 
 def test_only_one_of_two_writes_with_the_same_if_match_succeeds() -> None:
     registry = with_backends(A, B)
-    first, second = (patch(A, Fields(weight=weight), if_match=(1,)) for weight in (2, 3))
+    first, second = (patch(A, BackendFields(weight=weight), if_match=(1,)) for weight in (2, 3))
 
-    registry = done(registry, first)
+    registry = apply_accepted(registry, first)
 
-    assert refused(registry, second) is Code.PRECONDITION_FAILED
+    assert refusal_code(registry, second) is RefusalCode.PRECONDITION_FAILED
 
 
 def test_if_none_match_creates_only() -> None:
-    registry = done(with_backends(A), put(B, if_none_match=True))
+    registry = apply_accepted(with_backends(A), put(B, if_none_match=True))
 
-    assert refused(registry, put(B, if_none_match=True)) is Code.PRECONDITION_FAILED
+    assert refusal_code(registry, put(B, if_none_match=True)) is RefusalCode.PRECONDITION_FAILED
 
 
 # --- Idempotency keys -------------------------------------------------------------------------
 
 
 def test_a_retried_write_applies_once() -> None:
-    command = patch(A, Fields(weight=2), idempotency_key="k1")
+    command = patch(A, BackendFields(weight=2), idempotency_key="k1")
     registry, first = run(with_backends(A), command)
-    registry = done(registry, patch(A, Fields(weight=9)))
+    registry = apply_accepted(registry, patch(A, BackendFields(weight=9)))
 
     # A later retry through another member is still the same write.
     elsewhere = replace(command, by=replace(BY, member="b"), at=9_999.0, active_min=0.5)
@@ -308,15 +329,17 @@ def test_a_retried_write_applies_once() -> None:
 
 
 def test_the_same_key_with_another_body_is_refused() -> None:
-    registry = done(with_backends(A), patch(A, Fields(weight=2), idempotency_key="k1"))
+    registry = apply_accepted(
+        with_backends(A), patch(A, BackendFields(weight=2), idempotency_key="k1")
+    )
 
     for other in (
-        patch(A, Fields(weight=3), idempotency_key="k1"),
-        put(A, Fields(weight=2), idempotency_key="k1"),
-        patch(A, Fields(weight=2), idempotency_key="k1", force=True),
-        patch(A, Fields(weight=2), idempotency_key="k1", upstream="web"),
+        patch(A, BackendFields(weight=3), idempotency_key="k1"),
+        put(A, BackendFields(weight=2), idempotency_key="k1"),
+        patch(A, BackendFields(weight=2), idempotency_key="k1", force=True),
+        patch(A, BackendFields(weight=2), idempotency_key="k1", upstream="web"),
     ):
-        assert refused(registry, other) is Code.KEY_REUSED
+        assert refusal_code(registry, other) is RefusalCode.KEY_REUSED
 
 
 def test_a_refusal_is_remembered_too() -> None:
@@ -324,9 +347,9 @@ def test_a_refusal_is_remembered_too() -> None:
     command = remove(A, idempotency_key="k1")
     registry, first = run(with_backends(A), command)
     assert first.refusal
-    assert first.refusal.code is Code.WOULD_EMPTY
+    assert first.refusal.code is RefusalCode.WOULD_EMPTY
 
-    registry = done(registry, put(B))
+    registry = apply_accepted(registry, put(B))
     after, again = run(registry, command)
 
     assert A in app(after).backends
@@ -335,16 +358,16 @@ def test_a_refusal_is_remembered_too() -> None:
 
 
 def test_each_token_has_its_own_keys() -> None:
-    registry = done(with_backends(A, B), remove(A, idempotency_key="k1"))
-    other = remove(B, idempotency_key="k1", by=By(token="dev"), force=True)
+    registry = apply_accepted(with_backends(A, B), remove(A, idempotency_key="k1"))
+    other = remove(B, idempotency_key="k1", by=Actor(token="dev"), force=True)
 
-    assert app(done(registry, other)).backends == {}
+    assert app(apply_accepted(registry, other)).backends == {}
 
 
 def test_storing_a_response_creates_no_revision() -> None:
     registry = with_backends(A)
 
-    after, reply = run(registry, patch(A, Fields(), idempotency_key="k1"))
+    after, reply = run(registry, patch(A, BackendFields(), idempotency_key="k1"))
 
     assert after.revision == registry.revision
     assert after.upstreams is registry.upstreams
@@ -354,19 +377,19 @@ def test_storing_a_response_creates_no_revision() -> None:
 def test_the_last_ten_thousand_keys_are_kept() -> None:
     registry = with_backends(A)
     answer, answers = registry_with_answer(registry), registry.answers
-    for number in range(ANSWERS_MAX):
-        answers = answers.with_answer(f"/k{number}", answer)
+    for number in range(RESULTS_MAX):
+        answers = answers.with_result(f"/k{number}", answer)
     registry = replace(registry, answers=answers)
 
     registry, _ = apply(registry, put(B, idempotency_key="new"))
 
-    assert len(registry.answers) == ANSWERS_MAX == 10_000
+    assert len(registry.answers) == RESULTS_MAX == 10_000
     assert "/k0" not in registry.answers
     assert "/k1" in registry.answers
     assert "ops/new" in registry.answers
 
 
-def registry_with_answer(registry: Registry) -> RecordedAnswer:
+def registry_with_answer(registry: Registry) -> RecordedResult:
     after, _ = apply(registry, put(B, idempotency_key="x"))
     return after.answers["ops/x"]
 
@@ -378,35 +401,39 @@ def registry_with_answer(registry: Registry) -> RecordedAnswer:
     "command",
     [
         remove(A),
-        patch(A, Fields(state=State.DRAINING)),
-        patch(A, Fields(state=State.DISABLED)),
-        patch(A, Fields(weight=0)),  # Weight 0 serves only sticky traffic, and no new clients.
-        put(A, Fields(state=State.DRAINING)),
+        patch(A, BackendFields(state=State.DRAINING)),
+        patch(A, BackendFields(state=State.DISABLED)),
+        patch(
+            A, BackendFields(weight=0)
+        ),  # Weight 0 serves only sticky traffic, and no new clients.
+        put(A, BackendFields(state=State.DRAINING)),
         edit({A: None}),
-        edit({A: Fields(state=State.DRAINING)}),
+        edit({A: BackendFields(state=State.DRAINING)}),
     ],
 )
 def test_no_write_leaves_an_upstream_without_an_active_backend(command: Command) -> None:
-    registry = done(with_backends(A, B), patch(B, Fields(state=State.DRAINING)))
+    registry = apply_accepted(with_backends(A, B), patch(B, BackendFields(state=State.DRAINING)))
 
-    assert refused(registry, command) is Code.WOULD_EMPTY
-    done(registry, replace(command, force=True))
+    assert refusal_code(registry, command) is RefusalCode.WOULD_EMPTY
+    apply_accepted(registry, replace(command, force=True))
 
 
 def test_empty_upstream_accepts_writes() -> None:
     """An upstream may start empty and be filled with inactive backends."""
-    registry = done(Registry("0" * 32), first_file())
+    registry = apply_accepted(Registry("0" * 32), first_file())
 
-    registry = done(registry, put(A, Fields(state=State.DRAINING)), put(B, Fields(weight=0)))
-    registry = done(registry, patch(A, Fields(labels={"a": "b"})), remove(B))
+    registry = apply_accepted(
+        registry, put(A, BackendFields(state=State.DRAINING)), put(B, BackendFields(weight=0))
+    )
+    registry = apply_accepted(registry, patch(A, BackendFields(labels={"a": "b"})), remove(B))
 
-    done(registry, patch(A, Fields(state=State.ACTIVE)))
+    apply_accepted(registry, patch(A, BackendFields(state=State.ACTIVE)))
 
 
 def test_a_backup_counts_as_active() -> None:
-    registry = done(with_backends(A), put(B, Fields(backup=True)))
+    registry = apply_accepted(with_backends(A), put(B, BackendFields(backup=True)))
 
-    done(registry, remove(A))
+    apply_accepted(registry, remove(A))
 
 
 @pytest.mark.parametrize(
@@ -418,29 +445,29 @@ def test_active_min_sets_the_fraction_that_must_stay_active(
 ) -> None:
     addresses = [f"10.0.0.{n}:80" for n in range(of)]
     registry = with_backends(*addresses)
-    drain, more = Fields(state=State.DRAINING), {"active_min": share}
+    drain, more = BackendFields(state=State.DRAINING), {"active_min": share}
 
-    done(registry, edit(dict.fromkeys(addresses[:may_drain], drain), **more))
+    apply_accepted(registry, edit(dict.fromkeys(addresses[:may_drain], drain), **more))
     # The same applies to removal.
-    done(registry, edit(dict.fromkeys(addresses[:may_drain]), **more))
+    apply_accepted(registry, edit(dict.fromkeys(addresses[:may_drain]), **more))
     too_many = edit(dict.fromkeys(addresses[: may_drain + 1], drain), **more)
-    assert refused(registry, too_many) is Code.WOULD_EMPTY
+    assert refusal_code(registry, too_many) is RefusalCode.WOULD_EMPTY
     too_many = edit(dict.fromkeys(addresses[: may_drain + 1]), **more)
-    assert refused(registry, too_many) is Code.WOULD_EMPTY
-    done(registry, replace(too_many, force=True))
+    assert refusal_code(registry, too_many) is RefusalCode.WOULD_EMPTY
+    apply_accepted(registry, replace(too_many, force=True))
 
 
 def test_write_that_deactivates_nothing_is_allowed_below_active_min() -> None:
-    drain = Fields(state=State.DRAINING)
-    registry = done(with_backends(A, B, C), edit({A: drain, B: drain}))
+    drain = BackendFields(state=State.DRAINING)
+    registry = apply_accepted(with_backends(A, B, C), edit({A: drain, B: drain}))
 
-    registry = done(
+    registry = apply_accepted(
         registry,
-        patch(C, Fields(weight=2), active_min=0.9),
+        patch(C, BackendFields(weight=2), active_min=0.9),
         remove(A, active_min=0.9),
-        put("10.0.0.4:80", Fields(state=State.DISABLED), active_min=0.9),
+        put("10.0.0.4:80", BackendFields(state=State.DISABLED), active_min=0.9),
     )
-    done(registry, edit({C: drain, B: Fields(state=State.ACTIVE)}, active_min=0.9))
+    apply_accepted(registry, edit({C: drain, B: BackendFields(state=State.ACTIVE)}, active_min=0.9))
 
 
 # --- Upstreams --------------------------------------------------------------------------------
@@ -456,4 +483,4 @@ def test_an_upstream_that_no_config_names_can_be_removed() -> None:
 def test_an_upstream_that_a_config_names_stays() -> None:
     command = RemoveUpstream(named_by=("a", "c"), **BASE)
 
-    assert refused(with_backends(A), command) is Code.UPSTREAM_IN_USE
+    assert refusal_code(with_backends(A), command) is RefusalCode.UPSTREAM_IN_USE

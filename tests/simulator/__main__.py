@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from simulator.plan import RULES, Plan, draw
 from simulator.shrink import shrink
 from simulator.stats import FAULTS, Tally, report
@@ -51,7 +51,7 @@ def main(arguments: list[str]) -> int:
     return 1 if failures or (missing and total.runs >= RUNS_FOR_ALL_FAULTS) else 0
 
 
-def show_seed(seed: int, long: bool, rule: ElectionRule | None) -> int:
+def show_seed(seed: int, long: bool, rule: ElectionAlgorithm | None) -> int:
     """Run one seed and print what it did."""
     plan = draw(seed, long, rule)
     outcome = run(plan, trace=True)
@@ -68,7 +68,7 @@ def explore(
     long: bool,
     deadline: float,
     failures_max: int = FAILURES_MAX,
-    rule: ElectionRule | None = None,
+    rule: ElectionAlgorithm | None = None,
 ) -> tuple[Tally, list[Outcome]]:
     """Run seeds until the deadline or the failure limit, and return the combined counts."""
     total = Tally()
@@ -82,7 +82,7 @@ def explore(
     return total, failures
 
 
-def outcomes(seeds: Iterable[int], long: bool, rule: ElectionRule | None) -> Iterator[Outcome]:
+def outcomes(seeds: Iterable[int], long: bool, rule: ElectionAlgorithm | None) -> Iterator[Outcome]:
     """Run one seed after the other."""
     for number, seed in enumerate(seeds):
         yield run(draw(seed, long, rule))

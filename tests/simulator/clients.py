@@ -25,7 +25,7 @@ class No(Enum):
     """The reason why a member did not complete a call."""
 
     NOT_DONE = "refused, and for certain not done"
-    NOBODY_KNOWS = "nobody knows"
+    UNKNOWN_OUTCOME = "nobody knows"
 
 
 class Desk(Protocol):

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from lb.raft.messages import ConfState, Entry, HardState, Persist, SnapMeta, Snapshot
+from lb.raft.messages import ConfState, Entry, HardState, PersistRequest, SnapMeta, Snapshot
 from simulator.stats import Tally
 
 
@@ -39,7 +39,7 @@ class Disk(Protocol):
     def start(self) -> Contents:
         """Read everything, after the first start or a crash."""
 
-    def write(self, persists: Sequence[Persist]) -> None:
+    def write(self, persists: Sequence[PersistRequest]) -> None:
         """Make these batches durable atomically."""
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
@@ -51,7 +51,7 @@ class Disk(Protocol):
     def compact(self, index: int) -> None:
         """Release entries up to an index."""
 
-    def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
+    def crash(self, persists: Sequence[PersistRequest], installs: Sequence[Snapshot]) -> None:
         """Simulate a machine crash while these are being written."""
 
     def fail_next(self) -> None:
@@ -80,14 +80,14 @@ class PlainDisk:
         base, term = self._base
         return Contents(self._hard, self._snapshot, base, term, tuple(self._entries))
 
-    def write(self, persists: Sequence[Persist]) -> None:
+    def write(self, persists: Sequence[PersistRequest]) -> None:
         """Store the batches."""
         if self._fails:
             raise DiskFailedError
         for persist in persists:
             self._take(persist)
 
-    def _take(self, persist: Persist) -> None:
+    def _take(self, persist: PersistRequest) -> None:
         meta = persist.snapshot
         if meta is not None:
             self._snapshot = self._files.pop(meta)
@@ -131,7 +131,7 @@ class PlainDisk:
         del self._entries[: index - self._base[0]]
         self._base = (index, term)
 
-    def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
+    def crash(self, persists: Sequence[PersistRequest], installs: Sequence[Snapshot]) -> None:
         """Keep a random prefix of the batches being written, possibly none or all."""
         kept = self._rng.randrange(len(persists) + 1)
         if persists:

@@ -1,5 +1,5 @@
 """
-Fault simulation of the production driver: `Replica`, `PendingProposals` and `LeaderTasks`.
+Fault simulation of the production driver: `RaftReplica`, `PendingProposals` and `LeaderTasks`.
 
 The rest of the simulator uses its own driver for the core. This module uses the production code,
 including log and snapshots, and simulates only the clock, network and disk. Members are partitioned
@@ -28,15 +28,23 @@ from typing import Any
 from unittest import mock
 
 from lb.cluster import raft_replica as replica_module
-from lb.cluster.leader_tasks import LeaderTasks, Wish
+from lb.cluster.leader_tasks import LeaderTasks, MemberReport
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome
-from lb.cluster.raft_replica import Outside, Replica
-from lb.cluster.state_machine import Applied, encode_state
-from lb.raft.messages import ConfState, HardState, Persist, SnapMeta, Snapshot
-from lb.registry import LEVEL, By, ExpireLeases, Fields, PutBackend, RenewLease, state_hash
-from lb.storage.log_store import Sizes, Storage
+from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.state_machine import AppliedEntry, encode_state
+from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
+from lb.registry import (
+    FEATURE_LEVEL,
+    Actor,
+    BackendFields,
+    ExpireLeases,
+    PutBackend,
+    RenewLease,
+    state_hash,
+)
+from lb.storage.log_store import LogStore, PreallocSizes
 from lb.storage.storage_thread import StorageThread
-from lb.storage.wal import Identity
+from lb.storage.wal import LogIdentity
 from raft.fake_disk import FakeDisk
 from simulator.machine import UPSTREAM, founded
 from simulator.plan import RULES
@@ -45,7 +53,7 @@ from simulator.virtual_loop import pass_time, run_virtually
 
 MEMBERS = (1, 2, 3)
 CONF = ConfState(frozenset(MEMBERS))
-SIZES = Sizes(segment=64 << 10, reserve=128 << 10)
+SIZES = PreallocSizes(segment=64 << 10, reserve=128 << 10)
 SECONDS = 15.0  # Duration of fault injection.
 CALM_SECONDS = 60.0
 TTL = 5.0
@@ -62,7 +70,7 @@ class SimulatedThread(StorageThread):
         self._loop = asyncio.get_running_loop()
         self.dead = False
 
-    def _enqueue(self, work: Persist | Callable[[], None]) -> None:
+    def _enqueue(self, work: PersistRequest | Callable[[], None]) -> None:
         super()._enqueue(work)
         self._loop.call_later(self.latency(), self._turn)
 
@@ -72,7 +80,7 @@ class SimulatedThread(StorageThread):
 
     def _turn(self) -> None:
         if self.queued and not self.dead:
-            self._carry_out(self._next())
+            self._execute(self._next_batch())
 
     def _copy_one(self) -> None:
         if not self.dead:
@@ -86,33 +94,33 @@ class Box:
 
     def __init__(self, group: Group, number: int) -> None:
         self.number = number
-        self.replica: Replica | None = None
+        self.replica: RaftReplica | None = None
         self.tasks: LeaderTasks | None = None
         self._group = group
         self._files = FakeDisk(random.Random(f"{group.seed}/disk {number}"))
         meta = SnapMeta(1, 1, CONF)
-        identity = Identity(bytes(16), number)
-        storage = Storage.create(self._files, PATH, identity, CONF, SIZES)
+        identity = LogIdentity(bytes(16), number)
+        storage = LogStore.create(self._files, PATH, identity, CONF, SIZES)
         registry = replace(founded(CONF, 1), election=RULES[group.seed % 2])
         storage.put_snapshot(Snapshot(meta, encode_state(registry)))
-        storage.write([Persist(1, HardState(1, 0, 1), (), meta, True, ())])
+        storage.write([PersistRequest(1, HardState(1, 0, 1), (), meta, True, ())])
         storage.close()
 
     def start(self) -> None:
         group = self._group
-        outside = Outside(
+        outside = ReplicaCallbacks(
             send=lambda to, data: group.send(self.number, to, data),
-            reaches=lambda to: group.reaches(self.number, to),
-            applied=self._applied,
-            restored=lambda _: self._follow(),
-            looked=lambda _: None,
-            halted=lambda why, _: group.broken.append(f"{self.number}: {why}"),
+            is_connected=lambda to: group.reaches(self.number, to),
+            on_applied=self._applied,
+            on_restored=lambda _: self._follow(),
+            on_role_change=lambda _: None,
+            on_halted=lambda why, _: group.broken.append(f"{self.number}: {why}"),
         )
-        self.replica = Replica(*Storage.open(self._files, PATH, SIZES), outside)
-        wishes = {f"m{n}": Wish(True, LEVEL) for n in MEMBERS}
+        self.replica = RaftReplica(*LogStore.open(self._files, PATH, SIZES), outside)
+        wishes = {f"m{n}": MemberReport(True, FEATURE_LEVEL) for n in MEMBERS}
         now = asyncio.get_running_loop().time
         own = f"m{self.number}"
-        self.tasks = LeaderTasks(self.replica, 3, own, lambda: wishes, _nobody_changes, now)
+        self.tasks = LeaderTasks(self.replica, 3, own, lambda: wishes, _no_changes, now)
         self.replica.start()
 
     async def crash(self) -> None:
@@ -127,16 +135,16 @@ class Box:
         replica._stop()
         await tasks.close()
 
-    def _applied(self, news: Sequence[Applied]) -> None:
+    def _applied(self, news: Sequence[AppliedEntry]) -> None:
         self._group.applied(news)
         self._follow(news)
 
-    def _follow(self, news: Sequence[Applied] = ()) -> None:
+    def _follow(self, news: Sequence[AppliedEntry] = ()) -> None:
         if self.tasks is not None:
-            self.tasks.follow(news)
+            self.tasks.on_registry_change(news)
 
 
-async def _nobody_changes() -> None:
+async def _no_changes() -> None:
     """Do nothing: all members support all commands."""
 
 
@@ -177,7 +185,7 @@ class Group:
     def _arrive(self, frm: int, to: int, data: bytes) -> None:
         replica = self.boxes[to].replica
         if replica is not None and (frm, to) not in self.cut:
-            replica.hear(frm, data)
+            replica.on_message(frm, data)
 
     # --- Scenario -----------------------------------------------------------------------------
 
@@ -224,7 +232,7 @@ class Group:
         self.calm = True
 
     def _leader(self) -> int | None:
-        leads = (n for n, box in self.boxes.items() if box.replica and box.replica.leads)
+        leads = (n for n, box in self.boxes.items() if box.replica and box.replica.is_leader)
         return next(leads, None)
 
     async def _settle(self) -> None:
@@ -248,15 +256,15 @@ class Group:
         if not sure <= registries[0].granted <= sure + perhaps:
             raise ViolationError("once", f"{registries[0].granted} leases of {self.granted}")
 
-    def _replicas(self) -> list[Replica]:
+    def _replicas(self) -> list[RaftReplica]:
         return [box.replica for box in self.boxes.values() if box.replica is not None]
 
     def _is_settled(self) -> bool:
         replicas = self._replicas()
         revisions = {replica.registry.revision for replica in replicas}
-        return len(revisions) == 1 and any(replica.up_to_date for replica in replicas)
+        return len(revisions) == 1 and any(replica.is_ready_leader for replica in replicas)
 
-    def applied(self, news: Sequence[Applied]) -> None:
+    def applied(self, news: Sequence[AppliedEntry]) -> None:
         """Check that an expiry is legitimate when the first member applies it."""
         now = asyncio.get_running_loop().time()
         for each in news:
@@ -287,8 +295,8 @@ class Group:
             replica = self._any(rng).replica
             assert replica is not None
             command = PutBackend(
-                upstream=UPSTREAM, by=By(), at=0.0, key=f"10.0.{int(keyed)}.{number + 1}:80",
-                fields=Fields(weight=1 + count % 7, ttl=ttl), idempotency_key=key,
+                upstream=UPSTREAM, by=Actor(), at=0.0, key=f"10.0.{int(keyed)}.{number + 1}:80",
+                fields=BackendFields(weight=1 + count % 7, ttl=ttl), idempotency_key=key,
             )  # fmt: skip
             try:
                 reply = await replica.propose(command)
@@ -312,7 +320,7 @@ class Group:
             replica, floor = self._any(rng).replica, self.newest
             assert replica is not None
             try:
-                await replica.confirm()
+                await replica.read_barrier()
             except NoQuorum:
                 self._count("no read")
             else:
@@ -325,7 +333,7 @@ class Group:
         """Simulate a backend that renews three times per TTL and occasionally dies."""
         rng, key = random.Random(f"{self.seed}/tenant {number}"), f"10.0.2.{number + 1}:80"
         now = asyncio.get_running_loop().time
-        common: dict[str, Any] = {"upstream": UPSTREAM, "by": By(), "at": 0.0, "key": key}
+        common: dict[str, Any] = {"upstream": UPSTREAM, "by": Actor(), "at": 0.0, "key": key}
         while not self.calm:
             called, leader = now(), self._leader()
             box = self.boxes[leader] if leader else self._any(rng)
@@ -334,10 +342,10 @@ class Group:
             assert tasks is not None
             self.granted[1] += 2  # Both this call and its renewal may register.
             try:
-                if not await tasks.renew(UPSTREAM, key):
+                if not await tasks.renew_lease(UPSTREAM, key):
                     reply = await replica.propose(RenewLease(**common))
                     if reply.refusal is not None:
-                        await replica.propose(PutBackend(**common, fields=Fields(ttl=TTL)))
+                        await replica.propose(PutBackend(**common, fields=BackendFields(ttl=TTL)))
             except (NoQuorum, NotStored, UnknownOutcome, RefusedError):
                 await pass_time(0.1)
                 continue

@@ -41,11 +41,11 @@ from lb.raft.messages import (
     HardState,
     Message,
     MessageType,
-    Persist,
+    PersistRequest,
     Role,
     SnapMeta,
 )
-from lb.raft.state import PassedOver
+from lb.raft.state import DropReason
 from simulator.shadow import Atlas, Place, ShadowLog, ViolationError
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Shadow:
         self.log = ShadowLog(start)
         self.disk = ShadowLog(start)
         self.hard = NO_HARD
-        self.writing: list[Persist] = []  # Writes in flight when it crashed.
+        self.writing: list[PersistRequest] = []  # Writes in flight when it crashed.
         self.role = Role.FOLLOWER
         self.term = 0
         self.commit = 0
@@ -137,13 +137,13 @@ class Invariants:
 
     # --- Disk and messages --------------------------------------------------------------------
 
-    def handed_out(self, shadow: Shadow, persist: Persist) -> None:
+    def handed_out(self, shadow: Shadow, persist: PersistRequest) -> None:
         """Record a batch that the core asked to save, which reflects its in-memory log."""
         self._save(shadow.log, persist)
         if shadow.leads and any(entry.kind is EntryKind.CONF for entry in persist.entries):
             self._check_pending(shadow)
 
-    def _save(self, log: ShadowLog, persist: Persist) -> None:
+    def _save(self, log: ShadowLog, persist: PersistRequest) -> None:
         if persist.snapshot is not None:
             log.install(self._snapshot_place(persist.snapshot.index, persist.snapshot.term))
         if persist.entries:
@@ -165,7 +165,7 @@ class Invariants:
             raise ViolationError("state machine safety", f"{term}/{index} in a snapshot only")
         return place
 
-    def durable(self, shadow: Shadow, persist: Persist) -> None:
+    def durable(self, shadow: Shadow, persist: PersistRequest) -> None:
         """Record that a batch has become durable."""
         self._save(shadow.disk, persist)
         if persist.hard is not None:
@@ -255,13 +255,13 @@ class Invariants:
         elif shadow.leads:
             shadow.leads = 0
             shadow.led_last = None
-        if node.has_forgotten:
+        if node.has_lost_entries:
             raise ViolationError(
-                "nothing is forgotten", f"{shadow.number} has {node.ledger.log.last}"
+                "nothing is forgotten", f"{shadow.number} has {node.state.log.last}"
             )
-        if PassedOver.CONTRADICTS in node.ledger.passed_over:
+        if DropReason.COMMIT_CONFLICT in node.state.drop_counts:
             raise ViolationError("one history", f"{shadow.number} is contradicted by its leader")
-        stable = shadow.disk.at(node.ledger.log.stable)
+        stable = shadow.disk.at(node.state.log.stable)
         if stable is not None and shadow.log.at(stable.index) not in (stable, None):
             raise ViolationError(
                 "stable is on the disk", f"{shadow.number} takes {stable!r} for what it has now"

@@ -19,19 +19,19 @@ from typing import TYPE_CHECKING, Any
 
 from lb.raft.messages import Role
 from lb.registry import (
-    By,
-    Code,
+    Actor,
+    BackendFields,
     Command,
     ExpireLeases,
-    Fields,
     Outcome,
     PutBackend,
+    RefusalCode,
     Registry,
     RemoveBackend,
     RenewLease,
     Reply,
 )
-from lb.registry.timers import GATHER_SECONDS, LeaderClocks
+from lb.registry.timers import BATCH_WINDOW_S, LeaderTimers
 from simulator.clients import No
 from simulator.machine import UPSTREAM, encode_for_registry
 from simulator.shadow import ViolationError
@@ -51,7 +51,7 @@ class Landlord:
     """A member's lease timers, and the driver logic that maintains them."""
 
     def __init__(self, plan: Plan, agenda: Agenda) -> None:
-        self.clocks = LeaderClocks()
+        self.clocks = LeaderTimers()
         self._plan = plan
         self._agenda = agenda
         self._since = 0.0
@@ -61,11 +61,11 @@ class Landlord:
         now, before = self._seconds(self._agenda.now), self.clocks.term
         leads = node.role is Role.LEADER and machine.term == node.term
         extra = 2 * self._plan.election / self._plan.lease_second
-        self.clocks.watch(node.term if leads else 0, machine.registry, now, extra)
+        self.clocks.update_term(node.term if leads else 0, machine.registry, now, extra)
         if self.clocks.term != before:
             self._since = now
         elif before:
-            self.clocks.follow(machine.registry, now)
+            self.clocks.sync_timers(machine.registry, now)
 
     def renew(self, member: Member, tenant: Tenant, attempt: int, key: str) -> None:
         """Extend a lease, confirm that this member is still leader, and only then acknowledge."""
@@ -80,10 +80,10 @@ class Landlord:
 
     def confirmed(self, tenant: Tenant, attempt: int, term: int) -> None:
         """Acknowledge only in the term of the renewal, because no other leader knows of it."""
-        if self.clocks.still_leads(term, self.clocks.term):
+        if self.clocks.is_leader_in(term, self.clocks.term):
             tenant.renewed(attempt)
         else:
-            tenant.refused(attempt, No.NOBODY_KNOWS)
+            tenant.refused(attempt, No.UNKNOWN_OUTCOME)
 
     def expire(self, node: Node, registry: Registry, wall: float) -> bytes:
         """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
@@ -91,7 +91,7 @@ class Landlord:
             return b""
         now = self._seconds(self._agenda.now)
         due = self.clocks.is_due(registry, now)
-        command = self.clocks.end_leases(now, "", wall) if due else None
+        command = self.clocks.expire_leases(now, "", wall) if due else None
         if command is None:
             return b""
         if now < self._since + TTL:
@@ -149,7 +149,7 @@ class Leases:
                 raise ViolationError("leases last", f"{change.key} at {index}, {early} early")
         backends = before.upstreams[UPSTREAM].backends if reply.changes else {}
         ended = {change.key for change in reply.changes if change.what == "removed"}
-        active = {key for key, entry in backends.items() if entry.takes_traffic}
+        active = {key for key, entry in backends.items() if entry.is_active}
         if active and active <= ended:
             raise ViolationError("the last active one stays", f"at {index}: {sorted(ended)}")
 
@@ -213,7 +213,7 @@ class Tenant:
         else:
             self._keys += 1
             named = f"{self.number}.{self._keys}" if choice < 0.9 else None
-            fields = Fields(ttl=TTL, weight=1 + self._keys % 2)
+            fields = BackendFields(ttl=TTL, weight=1 + self._keys % 2)
             self._command = PutBackend(
                 key=self.key, fields=fields, idempotency_key=named, **self._stamp()
             )
@@ -225,11 +225,11 @@ class Tenant:
         self._registered = self._rng.random() < 0.5
         seconds = TTL * 3 * self._rng.random()
         if self._rng.random() < 0.5:
-            seconds = (TTL + GATHER_SECONDS) * (0.95 + 0.1 * self._rng.random())
+            seconds = (TTL + BATCH_WINDOW_S) * (0.95 + 0.1 * self._rng.random())
         self._agenda.after(int(self._second * seconds), self._next, self._attempt)
 
     def _stamp(self) -> dict[str, Any]:
-        return {"upstream": UPSTREAM, "by": By(token=f"tenant {self.number}"), "at": 0.0}
+        return {"upstream": UPSTREAM, "by": Actor(token=f"tenant {self.number}"), "at": 0.0}
 
     def _try(self) -> None:
         assert self._command is not None
@@ -284,7 +284,7 @@ class Tenant:
             return
         if reply.outcome is Outcome.REFUSED:
             assert reply.refusal is not None
-            assert reply.refusal.code is Code.NOT_FOUND, reply.refusal
+            assert reply.refusal.code is RefusalCode.NOT_FOUND, reply.refusal
             self._registered = False
             self._later(0.1)
         elif isinstance(self._command, RemoveBackend):

@@ -28,19 +28,19 @@ from next_version import NEXT
 from lb.cluster import feature_level
 from lb.raft.messages import Role
 from lb.registry import (
-    LEVEL,
-    By,
+    FEATURE_LEVEL,
+    AcquireLock,
+    Actor,
     Command,
     EndLocks,
     Outcome,
-    RaiseLevel,
+    RaiseFeatureLevel,
     Registry,
     ReleaseLock,
     Reply,
-    TakeLock,
-    level_of,
+    required_level,
 )
-from lb.registry.timers import LeaderClocks
+from lb.registry.timers import LeaderTimers
 from simulator.clients import No
 from simulator.machine import encode_for_registry
 from simulator.shadow import ViolationError
@@ -68,7 +68,7 @@ class Keeper:
     """A member's lock timers and the driver logic for them. See `lb.cluster`."""
 
     def __init__(self, world: World, member: Member) -> None:
-        self.clocks = LeaderClocks()
+        self.clocks = LeaderTimers()
         self._world = world
         self._member = member
         self._next = 0.0  # Time of the next expiry proposal; each waits for the previous.
@@ -82,7 +82,7 @@ class Keeper:
         """Update the timers for the node's current role. Called after every step of the node."""
         leads = node.role is Role.LEADER and machine.term == node.term
         extra = 2 * self._world.plan.election / self._world.plan.lease_second
-        self.clocks.watch(node.term if leads else 0, machine.registry, self.now(), extra)
+        self.clocks.update_term(node.term if leads else 0, machine.registry, self.now(), extra)
 
     def renew(self, holder: Holder, attempt: int, name: str, token: int) -> None:
         """Extend a lock, confirm that this member is still leader, and only then acknowledge."""
@@ -94,8 +94,8 @@ class Keeper:
 
     def confirmed(self, holder: Holder, attempt: int, key: str, term: int) -> None:
         """If this member still leads the term of the renewal, extend the lock again and reply."""
-        if not self.clocks.still_leads(term, self.clocks.term):
-            holder.refused(attempt, No.NOBODY_KNOWS)
+        if not self.clocks.is_leader_in(term, self.clocks.term):
+            holder.refused(attempt, No.UNKNOWN_OUTCOME)
             return
         name, _, token = key.partition("/")
         registry = self._member.machine.registry
@@ -107,7 +107,7 @@ class Keeper:
         if node.role is not Role.LEADER or self.now() < self._next:
             return b""
         due = self.clocks.is_due(self._member.machine.registry, self.now())
-        command = self.clocks.end_locks(self.now(), "", wall) if due else None
+        command = self.clocks.expire_locks(self.now(), "", wall) if due else None
         if command is None:
             return b""
         self._next = self.now() + AGAIN
@@ -134,13 +134,15 @@ class Locks:
             holder.start()
         if self._world.plan.upgrades:
             for member in self._world.members:  # Members that join later have the new version.
-                member.level = LEVEL
+                member.level = FEATURE_LEVEL
             self._upgrade()
             self._raise_level()
 
     def _upgrade(self) -> None:
         """Restart a member with the new version."""
-        old = [each for each in self._world.members if each.level == LEVEL and not each.gone]
+        old = [
+            each for each in self._world.members if each.level == FEATURE_LEVEL and not each.gone
+        ]
         if old:
             member = self._rng.choice(old)
             member.crash()
@@ -157,9 +159,9 @@ class Locks:
             return
         inside = leader.shadow.log.last.conf.members
         levels = [each.level for each in world.members if each.number in inside]
-        level = feature_level.common_level(levels)
+        level = feature_level.common_feature_level(levels)
         if level > leader.machine.registry.level:
-            command = RaiseLevel(level=level, by=By(), at=leader.wall)
+            command = RaiseFeatureLevel(level=level, by=Actor(), at=leader.wall)
             leader.write(None, 0, 0, encode_for_registry(command))
 
     def ask_late(self, command: EndLocks) -> None:
@@ -211,7 +213,7 @@ class Holder:
         self._second = world.plan.lease_second / speed(rng)
         self._attempt = 0
         self._keys = 0
-        self._command: TakeLock | ReleaseLock | None = None
+        self._command: AcquireLock | ReleaseLock | None = None
         self._lock = ""
         self._token = 0
         self._tries = 0  # Attempts of the current command.
@@ -244,13 +246,13 @@ class Holder:
         self._token, self._lock = 0, self._rng.choice(NAMES)
         self._tries = 0
         self._since = self._agenda.now
-        self._command = TakeLock(
+        self._command = AcquireLock(
             lock=self._lock,
             owner=self._name,
             ttl=TTL,
             wait=self._rng.choice((0, TTL, 3 * TTL)),
             idempotency_key=str(self._keys),
-            by=By(token=self._name),
+            by=Actor(token=self._name),
             at=0.0,
         )
         self._write()
@@ -266,7 +268,7 @@ class Holder:
             self._later(TTL * self._rng.random(), self._take)
         elif running:
             member = self._rng.choice(running)
-            if member.machine.registry.level < level_of(self._command):
+            if member.machine.registry.level < required_level(self._command):
                 self._tries = 0  # No request was sent.
             else:
                 member.write(self, self._attempt, 0, encode_for_registry(self._command))
@@ -305,7 +307,7 @@ class Holder:
         elif choice < 0.96 or self._world.calm:
             self._world.locks.let_go(self._lock, self._token)
             self._since = self._agenda.now
-            by = By(token=self._name)
+            by = Actor(token=self._name)
             self._command = ReleaseLock(lock=self._lock, token=self._token, by=by, at=0.0)
             self._write()
         else:
@@ -380,7 +382,7 @@ class Ghost(Holder):
 
     def _end_late(self) -> None:
         running = [member for member in self._world.members if member.running]
-        level = level_of(EndLocks(ends=(), at=0.0))
+        level = required_level(EndLocks(ends=(), at=0.0))
         if running and running[0].machine.registry.level >= level:
             command = EndLocks(ends=((self._lock, self._request),), at=0.0)
             self._rng.choice(running).write(None, 0, 0, encode_for_registry(command))

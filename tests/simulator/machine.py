@@ -14,24 +14,24 @@ from dataclasses import dataclass, field, replace
 
 import orjson
 
-from lb.raft.membership import MemberChange, decode_change
+from lb.raft.membership import MemberChange, decode_conf_change
 from lb.raft.messages import ConfState, Entry, EntryKind
 from lb.registry import (
+    Actor,
     ApplyFile,
-    By,
-    Changed,
+    ChangeStamp,
     Command,
+    FileBackend,
     Member,
     Registry,
     Reply,
-    Said,
     apply,
-    change_member,
+    apply_member_change,
     decode_command,
     encode_command,
-    registry_from_plain,
+    registry_from_dict,
     state_hash,
-    to_plain,
+    to_dict,
 )
 from simulator.histories import Effect, Kind, Value
 from simulator.revisions import initial
@@ -39,7 +39,7 @@ from simulator.revisions import initial
 REGISTRY_ID = "5" * 32
 SHOP, SHOP_BACKEND = "shop", "10.8.0.2:80"
 UPSTREAM = "app"
-NOBODY = By(source="simulator")
+BY_SIMULATOR = Actor(source="simulator")
 WORDS = {
     MemberChange.ADD_LEARNER: "add",
     MemberChange.PROMOTE: "promote",
@@ -73,15 +73,15 @@ def founded(conf: ConfState, backends: int, *, shop: bool = False) -> Registry:
 
     `shop` adds an upstream whose backend is changed by both rollouts and operators.
     """
-    never = Changed(NOBODY, 0, 0.0)
+    never = ChangeStamp(BY_SIMULATOR, 0, 0.0)
     members = {
         number: Member(number, f"m{number}", address_of(number), number in conf.voters, never)
         for number in sorted(conf.members)
     }
-    said = tuple(Said(f"10.9.0.{number}:80") for number in range(1, backends + 1))
-    command = ApplyFile(upstream=UPSTREAM, by=NOBODY, at=0.0, remembered=None, said=said)
+    said = tuple(FileBackend(f"10.9.0.{number}:80") for number in range(1, backends + 1))
+    command = ApplyFile(upstream=UPSTREAM, by=BY_SIMULATOR, at=0.0, remembered=None, said=said)
     registry = apply(Registry(REGISTRY_ID, members=members), command)[0]
-    more = replace(command, upstream=SHOP, said=(Said(SHOP_BACKEND),))
+    more = replace(command, upstream=SHOP, said=(FileBackend(SHOP_BACKEND),))
     return apply(registry, more)[0] if shop else registry
 
 
@@ -115,8 +115,10 @@ class Machine:
         return None
 
     def _change(self, data: bytes) -> None:
-        change = decode_change(data)
-        self._hold(change_member(self.registry, WORDS[change.what], change.member, change.context))
+        change = decode_conf_change(data)
+        self._hold(
+            apply_member_change(self.registry, WORDS[change.kind], change.member, change.context)
+        )
 
     def apply(self, data: bytes, term: int) -> tuple[int, Answer] | None:
         """Apply one command; see `take`."""
@@ -173,7 +175,7 @@ class Machine:
                     [client, one.number, one.done, one.value, one.revision]
                     for client, one in self.answers.items()
                 ],
-                "registry": to_plain(self.registry),
+                "registry": to_dict(self.registry),
                 "term": self.term,
                 "mark": self.mark,
             }
@@ -191,7 +193,7 @@ class Machine:
                 client: Answer(number, done, _value(value), revision)
                 for client, number, done, value, revision in plain["answers"]
             },
-            registry=registry_from_plain(plain["registry"]),
+            registry=registry_from_dict(plain["registry"]),
             term=plain["term"],
             mark=plain["mark"],
         )

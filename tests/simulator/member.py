@@ -19,25 +19,25 @@ from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
     CallOutcome,
     ConfState,
-    Dropped,
     Entry,
-    Failed,
+    FailedCall,
     Message,
     NotLeader,
-    Persist,
-    Placed,
+    PersistRequest,
+    ProposalDropped,
+    ProposalPosition,
     Ready,
     Role,
     SnapMeta,
     Snapshot,
 )
 from lb.raft.node import Node
-from lb.registry import encode_member, level_of
+from lb.registry import encode_member, required_level
 from simulator.clients import Client, No
 from simulator.disks import Disk, DiskFailedError
 from simulator.leases import Landlord, Tenant
 from simulator.locks import Holder, Keeper
-from simulator.machine import NOBODY, Machine, address_of, founded
+from simulator.machine import BY_SIMULATOR, Machine, address_of, founded
 from simulator.network import show
 from simulator.plan import Strike, config_of
 from simulator.shadow import ViolationError
@@ -73,7 +73,7 @@ class Asked:
 class Errand:
     """A disk job: a batch with the snapshots that it installs, or a local snapshot."""
 
-    persist: Persist | None = None
+    persist: PersistRequest | None = None
     install: Snapshot | None = None
     own: Snapshot | None = None
     keep: int = 0
@@ -324,7 +324,7 @@ class Member:
             self._save(ready.persist, ready.install)
         self._world.invariants.stepped(self.shadow, node)
         self._unapplied.extend(ready.apply)
-        for placed in ready.placed:
+        for placed in ready.positions:
             self._take_place(placed)
         if self._unapplied:
             self._apply(node)
@@ -333,7 +333,7 @@ class Member:
         for failed in ready.dropped:
             self._refuse(failed)
 
-    def _save(self, persist: Persist, install: Snapshot | None) -> None:
+    def _save(self, persist: PersistRequest, install: Snapshot | None) -> None:
         self._world.invariants.handed_out(self.shadow, persist)
         self._errands.append(Errand(persist, install))
         if install is not None:
@@ -379,7 +379,7 @@ class Member:
 
     def _write(self, errands: list[Errand]) -> None:
         """Write adjacent batches with one sync. A local snapshot splits the sequence."""
-        batch: list[Persist] = []
+        batch: list[PersistRequest] = []
         for errand in errands:
             if errand.install is not None:
                 self.disk.put_snapshot(errand.install)
@@ -393,12 +393,12 @@ class Member:
         if batch:
             self.disk.write(batch)
 
-    def _acknowledge(self, persist: Persist, install: Snapshot | None) -> None:
+    def _acknowledge(self, persist: PersistRequest, install: Snapshot | None) -> None:
         assert self.node is not None
         self._log.save(persist, install)
-        self.node.persisted(persist.seq)
+        self.node.report_persisted(persist.seq)
         self._point("after the ack, before sending")
-        for message in persist.then_send:
+        for message in persist.send_after:
             self._send(message)
             self._point("while sending what was saved")
         if install is not None:
@@ -421,7 +421,7 @@ class Member:
                 self._apply_entry(entry)
                 last = entry.index
                 self._point("while applying")
-            node.applied(last)
+            node.report_applied(last)
         if self.shadow.applied - self._snapshot_at >= self._world.plan.compact_every:
             self.snapshot(self._world.plan.keep_entries)
 
@@ -434,7 +434,7 @@ class Member:
         invariants.registered(self.shadow, self.machine.registry)
         self._world.learn_effect(entry.index, effect)
         command = self.machine.command
-        if command is not None and level_of(command) > self.level:
+        if command is not None and required_level(command) > self.level:
             raise ViolationError("members know what they apply", f"{self.number}: {command}")
         if reply is not None:
             self._world.locks.applied(entry.index, command, before, reply)
@@ -464,8 +464,8 @@ class Member:
         self._snapshot_at = index
         for placed in [place for place in self._placed if place <= index]:
             _, asked = self._placed.pop(placed)
-            asked.client.refused(asked.attempt, No.NOBODY_KNOWS)
-        node.applied(index)
+            asked.client.refused(asked.attempt, No.UNKNOWN_OUTCOME)
+        node.report_applied(index)
         self._point("after installing")
 
     def snapshot(self, keep: int) -> bool:
@@ -519,8 +519,8 @@ class Member:
         assert self.node is not None
         try:
             self.node.propose(data, ctx)
-        except (NotLeader, Dropped):
-            self._refuse(Failed(ctx, CallOutcome.NOT_DONE, "refused"))
+        except (NotLeader, ProposalDropped):
+            self._refuse(FailedCall(ctx, CallOutcome.NOT_APPLIED, "refused"))
 
     def read(self, client: Client | Tenant | Holder, attempt: int, key: str, term: int = 0) -> None:
         """Submit a read. See `clients.Desk`, and `Asked` for `term`."""
@@ -535,8 +535,8 @@ class Member:
         assert self.node is not None
         try:
             self.node.read_index(ctx)
-        except (NotLeader, Dropped):
-            self._refuse(Failed(ctx, CallOutcome.NOT_DONE, "refused"))
+        except (NotLeader, ProposalDropped):
+            self._refuse(FailedCall(ctx, CallOutcome.NOT_APPLIED, "refused"))
 
     def _answer_read(self, ctx: bytes, index: int) -> None:
         asked = self._reading.pop(ctx, None)
@@ -552,7 +552,7 @@ class Member:
         value, revision = self.machine.read(asked.key)
         asked.client.answered(asked.attempt, True, value, revision)
 
-    def _take_place(self, placed: Placed) -> None:
+    def _take_place(self, placed: ProposalPosition) -> None:
         """
         Record a proposal's log position. It is acknowledged if it is applied at that position.
         """
@@ -569,12 +569,12 @@ class Member:
             assert isinstance(asked.client, Client)
             asked.client.answered(asked.attempt, answer.done, answer.value, answer.revision)
         else:
-            asked.client.refused(asked.attempt, No.NOBODY_KNOWS)
+            asked.client.refused(asked.attempt, No.UNKNOWN_OUTCOME)
 
-    def _refuse(self, failed: Failed) -> None:
+    def _refuse(self, failed: FailedCall) -> None:
         asked = self._proposed.pop(failed.ctx, None) or self._reading.pop(failed.ctx, None)
         if asked is not None:
-            why = No.NOT_DONE if failed.outcome is CallOutcome.NOT_DONE else No.NOBODY_KNOWS
+            why = No.NOT_DONE if failed.outcome is CallOutcome.NOT_APPLIED else No.UNKNOWN_OUTCOME
             asked.client.refused(asked.attempt, why)
 
     # --- Leases -------------------------------------------------------------------------------
@@ -611,19 +611,19 @@ class Member:
     def _transfer(self, to: int) -> None:
         assert self.node is not None
         try:
-            self.node.transfer(to)
-        except (NotLeader, Dropped):
+            self.node.transfer_leadership(to)
+        except (NotLeader, ProposalDropped):
             self._world.note(f"{self.number} does not hand over to {to}")
 
     def change(self, what: MemberChange, number: int) -> None:
         """Request a membership change."""
         if self.node is not None and not self.paused:
-            context = encode_member(f"m{number}", address_of(number), NOBODY, self.wall)
+            context = encode_member(f"m{number}", address_of(number), BY_SIMULATOR, self.wall)
             self._do(self._change, ConfChange(what, number, context))
 
     def _change(self, change: ConfChange) -> None:
         assert self.node is not None
         try:
             self.node.propose_conf(change, self._world.next_ctx())
-        except (NotLeader, Dropped) as error:
+        except (NotLeader, ProposalDropped) as error:
             self._world.note(f"{self.number} refuses {change}: {error}")

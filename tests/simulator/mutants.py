@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from simulator.plan import LOCK_SEEDS, ROLLOUT_SEEDS, draw
 from simulator.world import run
 
@@ -37,9 +37,9 @@ class Mutant:
     rules: tuple[str, ...]
     more: tuple[tuple[str, str, str], ...] = ()  # Further (place, old, new).
     first: int = 0  # Starting seed, to save time if the trigger is rare.
-    only: ElectionRule | None = None  # Set if the mutant is harmless with the other algorithm.
+    only: ElectionAlgorithm | None = None  # Set if the mutant is harmless with the other algorithm.
 
-    def shows_with(self, rule: ElectionRule) -> bool:
+    def shows_with(self, rule: ElectionAlgorithm) -> bool:
         """Return whether the mutant can cause harm with this election algorithm."""
         return self.only in (None, rule)
 
@@ -501,7 +501,7 @@ def find(place: str) -> tuple[Any, str, Any, str]:
 
 
 def catch(
-    mutant: Mutant, rule: ElectionRule = "raft", seeds_max: int = SEEDS_MAX
+    mutant: Mutant, rule: ElectionAlgorithm = "raft", seeds_max: int = SEEDS_MAX
 ) -> tuple[int, str, str] | None:
     """Return the first seed that exposes the mutant, the violated invariant, and the detail."""
     with planted(mutant):

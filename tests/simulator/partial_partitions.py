@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise, permutations
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from simulator.clients import KEYS
 from simulator.histories import Kind
 from simulator.machine import encode
@@ -45,7 +45,7 @@ class Measured:
 class Trial:
     """One cluster in one scenario, with a writer that continuously tries every member."""
 
-    def __init__(self, seed: int, rule: ElectionRule, members: int) -> None:
+    def __init__(self, seed: int, rule: ElectionAlgorithm, members: int) -> None:
         self.world = World(plan_of(seed, rule, members))
         self._taken = [0]  # When writes were committed.
         self._commit = self._offers = 0
@@ -97,7 +97,7 @@ class Trial:
         return Measured(1 - lost / (end - start), gap / SECOND, leaders)
 
 
-def plan_of(seed: int, rule: ElectionRule, members: int) -> Plan:
+def plan_of(seed: int, rule: ElectionAlgorithm, members: int) -> Plan:
     """Return a plan with production settings and healthy machines."""
     return replace(
         draw(seed, rule=rule),
@@ -125,14 +125,14 @@ def plan_of(seed: int, rule: ElectionRule, members: int) -> Plan:
     )
 
 
-def quorum_loss(seed: int, rule: ElectionRule) -> Measured:
+def quorum_loss(seed: int, rule: ElectionAlgorithm) -> Measured:
     trial = Trial(seed, rule, 5)
     trial.lead(3)
     trial.leave((1, 2), (1, 3), (1, 4), (1, 5))
     return trial.measure()
 
 
-def constrained_election(seed: int, rule: ElectionRule) -> Measured:
+def constrained_election(seed: int, rule: ElectionAlgorithm) -> Measured:
     trial = Trial(seed, rule, 5)
     trial.lead(3)
     heal = trial.world.network.cut([(3, 1), (1, 3), (2, 1), (4, 1), (5, 1)])
@@ -142,14 +142,14 @@ def constrained_election(seed: int, rule: ElectionRule) -> Measured:
     return trial.measure()
 
 
-def chained(seed: int, rule: ElectionRule) -> Measured:
+def chained(seed: int, rule: ElectionAlgorithm) -> Measured:
     trial = Trial(seed, rule, 3)
     trial.lead(2)
     trial.leave((1, 2), (1, 3))
     return trial.measure()
 
 
-NETWORKS: dict[str, Callable[[int, ElectionRule], Measured]] = {
+NETWORKS: dict[str, Callable[[int, ElectionAlgorithm], Measured]] = {
     "quorum loss": quorum_loss,
     "constrained election": constrained_election,
     "chained": chained,

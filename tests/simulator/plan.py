@@ -11,13 +11,13 @@ import random
 from dataclasses import dataclass
 from enum import StrEnum
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from lb.raft.config import Config
 from simulator.scheduler import MS, SECOND, stream
 
 LEADER = -1  # Fault target: the leader at the time of the fault.
 
-RULES: tuple[ElectionRule, ...] = ("raft", "paxos")
+RULES: tuple[ElectionAlgorithm, ...] = ("raft", "paxos")
 
 MEMBERS_MAX = 7
 
@@ -113,7 +113,7 @@ class Plan:
     tick: int
     election_ticks: int
     heartbeat_ticks: int
-    rule: ElectionRule  # The election algorithm.
+    rule: ElectionAlgorithm  # The election algorithm.
     pre_vote: bool
     check_quorum: bool
     links: Links
@@ -144,7 +144,7 @@ class Plan:
         return self.tick * self.election_ticks
 
 
-def draw(seed: int, long: bool = False, rule: ElectionRule | None = None) -> Plan:
+def draw(seed: int, long: bool = False, rule: ElectionAlgorithm | None = None) -> Plan:
     """
     Generate the plan for a seed. A long plan has more of everything.
 

@@ -13,10 +13,10 @@ import random
 from collections.abc import Sequence
 
 from lb.errors import StartError
-from lb.raft.messages import ConfState, HardState, Persist, SnapMeta, Snapshot
-from lb.storage.log_store import DiskFullError, Sizes, Storage, StorageFailedError
+from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
+from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes, StorageFailedError
 from lb.storage.recovery import NoLogError
-from lb.storage.wal import DamagedLog, Identity
+from lb.storage.wal import CorruptLog, LogIdentity
 from raft.fake_disk import FakeDisk, PowerCut
 from simulator.disks import Contents, DiskFailedError
 from simulator.shadow import ViolationError
@@ -24,7 +24,7 @@ from simulator.stats import Tally
 
 DIRECTORY = "/raft"
 GROUP = bytes(range(16))
-SIZES = Sizes(segment=8 << 10, reserve=4 << 10)
+SIZES = PreallocSizes(segment=8 << 10, reserve=4 << 10)
 CALLS_AT_A_WRITE = 4  # Usually a write and a sync; opening a segment takes more.
 
 
@@ -33,12 +33,12 @@ class RealDisk:
 
     def __init__(self, number: int, conf: ConfState, rng: random.Random, tally: Tally) -> None:
         self.full = False
-        self._identity = Identity(GROUP, number)
+        self._identity = LogIdentity(GROUP, number)
         self._conf = conf
         self._rng = rng
         self._tally = tally
         self._files = FakeDisk(rng)
-        self._storage: Storage | None = None
+        self._storage: LogStore | None = None
         self._made = False
         self._failed = False  # Stays set even if later syncs succeed.
 
@@ -47,14 +47,14 @@ class RealDisk:
         assert self._storage is None
         if not self._made:
             self._made = True
-            self._storage = Storage.create(
+            self._storage = LogStore.create(
                 self._files, DIRECTORY, self._identity, self._conf, SIZES
             )
             nothing = Snapshot(SnapMeta(0, 0, self._conf), b"")
             return Contents(HardState(), nothing, 0, 0, ())
         try:
-            self._storage, found = Storage.open(self._files, DIRECTORY, SIZES)
-        except (DamagedLog, NoLogError) as error:
+            self._storage, found = LogStore.open(self._files, DIRECTORY, SIZES)
+        except (CorruptLog, NoLogError) as error:
             raise ViolationError("disks keep", f"{error}") from error
         except StartError as error:
             if not self._failed:
@@ -66,17 +66,17 @@ class RealDisk:
             self._tally.fired["torn write cut off" if "torn" in note else "log repaired"] += 1
         return Contents(found.hard, snapshot, found.base_index, found.base_term, found.entries)
 
-    def _open(self) -> Storage:
+    def _open(self) -> LogStore:
         assert self._storage is not None, "used after a crash"
         return self._storage
 
-    def write(self, persists: Sequence[Persist]) -> None:
+    def write(self, persists: Sequence[PersistRequest]) -> None:
         """Write one frame and prepare the storage for the next ones."""
         if self._failed:
             raise ViolationError("a failed sync is the end", "written to after it")
         try:
             self._open().write(persists)
-            self._open().tend()
+            self._open().preallocate()
         except StorageFailedError as error:
             raise DiskFailedError from error
 
@@ -101,7 +101,7 @@ class RealDisk:
         except StorageFailedError as error:
             raise DiskFailedError from error
 
-    def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
+    def crash(self, persists: Sequence[PersistRequest], installs: Sequence[Snapshot]) -> None:
         """Cut the power during the pending write."""
         if persists and self._storage is not None:
             self._files.stop_before(self._rng.randrange(CALLS_AT_A_WRITE))
@@ -110,7 +110,7 @@ class RealDisk:
                     for snapshot in installs:
                         self._storage.put_snapshot(snapshot)
                     self._storage.write(persists)
-                    self._storage.tend()
+                    self._storage.preallocate()
             except PowerCut:
                 self._tally.fired["write torn"] += 1
             else:

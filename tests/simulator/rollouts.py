@@ -21,24 +21,24 @@ from typing import TYPE_CHECKING, Any
 from lb.model import State
 from lb.raft.messages import Role
 from lb.registry import (
-    By,
+    Actor,
+    BackendFields,
     Command,
+    DeclaredBackends,
     EndRollout,
     ExpireRollout,
-    Fields,
-    LeaderClocks,
-    Membership,
-    OfferRollout,
+    FileBackend,
+    LeaderTimers,
     PatchBackend,
+    ProposeRollout,
     Registry,
     Rollout,
-    Said,
-    Stage,
+    RolloutStage,
     VoteOnRollout,
-    about_rollout,
+    affected_rollout,
 )
 from lb.registry import rollouts as deciding  # Import the module so that mutants can patch it.
-from lb.registry.rollouts import VOTE_SECONDS_MAX
+from lb.registry.rollouts import VOTE_TIMEOUT_S
 from simulator.machine import SHOP, SHOP_BACKEND, encode_for_registry
 from simulator.shadow import ViolationError
 
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
 CONFIRM_SECONDS = 8.0
 
 
-def _saying(numbers: tuple[int, ...], weight: int) -> Membership:
-    said = tuple(Said(f"10.8.0.{number}:80", weight=weight) for number in numbers)
-    return Membership({"app": None, SHOP: said})
+def _saying(numbers: tuple[int, ...], weight: int) -> DeclaredBackends:
+    said = tuple(FileBackend(f"10.8.0.{number}:80", weight=weight) for number in numbers)
+    return DeclaredBackends({"app": None, SHOP: said})
 
 
 SAYS = (_saying((1, 2), 3), _saying((2, 3), 5))
@@ -67,7 +67,7 @@ class Voter:
         self.failed: int | None = None  # A rollout that it failed to apply.
         self._member = member
         self._world = world
-        self._clocks = LeaderClocks()
+        self._clocks = LeaderTimers()
         self._rng = world.chance(f"voter {member.number}")
         self._seen = 0  # The last rollout that it examined.
         self._votes_at = 0
@@ -78,15 +78,15 @@ class Voter:
         if not self._member.running or self._member.paused:
             return
         registry = self._member.machine.registry
-        voting, now = registry.voting, self._world.agenda.now
+        voting, now = registry.voting_rollout, self._world.agenda.now
         if voting is not None and voting.id != self._seen:
             self._seen, self._votes_at = voting.id, now + self._patience(voting)
-        awaited = voting is not None and f"m{self._member.number}" in voting.awaited
+        awaited = voting is not None and f"m{self._member.number}" in voting.pending_voters
         if voting and awaited and now >= self._votes_at:
             # Retry then, unless the vote has arrived.
             self._votes_at = now + self._world.plan.election
             self._propose(self.vote(voting))
-        due = deciding.unsettled(registry, self.live, self.failed)
+        due = deciding.pending_rollout_id(registry, self.live, self.failed)
         if due is not None and due and self._rng.random() < 0.2:
             self.failed = due
         elif due is not None:
@@ -98,7 +98,7 @@ class Voter:
         slow = float(self._rng.random() < 0.1)
         if self._world.plan.late_votes and f"m{self._member.number}" == [*voting.votes][-1]:
             slow = 2.0  # `vote_at_last` sends this vote.
-        return int(slow * VOTE_SECONDS_MAX * self._world.plan.lease_second)
+        return int(slow * VOTE_TIMEOUT_S * self._world.plan.lease_second)
 
     def vote(self, voting: Rollout) -> Command:
         """Return this instance's vote on a rollout."""
@@ -108,18 +108,18 @@ class Voter:
             self._world.rollouts.agreed[voting.id].add(name)
         says = SAYS[voting.id % 2]
         more: dict[str, Any] = {"no": no, "digest": says.digest(), "says": says}
-        return VoteOnRollout(rollout=voting.id, by=By(member=name), at=0.0, **more)
+        return VoteOnRollout(rollout=voting.id, by=Actor(member=name), at=0.0, **more)
 
     def _expire(self, registry: Registry) -> None:
         """If this member is the leader, time out overdue rollouts."""
         node, machine = self._member.node, self._member.machine
         leads = node is not None and node.role is Role.LEADER and machine.term == node.term
         now = self._world.agenda.now / self._world.plan.lease_second
-        self._clocks.watch(machine.term if leads else 0, registry, now, 0.0)
+        self._clocks.update_term(machine.term if leads else 0, registry, now, 0.0)
         due = self._clocks.is_due(registry, now)
-        if due and (command := self._clocks.end_rollout(now, "", 0.0)):
-            if registry.voting is not None and self._world.plan.late_votes:
-                self._world.rollouts.vote_at_last(registry.voting, self._member)
+        if due and (command := self._clocks.expire_rollout(now, "", 0.0)):
+            if registry.voting_rollout is not None and self._world.plan.late_votes:
+                self._world.rollouts.vote_at_last(registry.voting_rollout, self._member)
             self._propose(command)
 
     def _propose(self, command: Command) -> None:
@@ -134,7 +134,7 @@ class Rollouts:
         self._world = world
         self._rng = world.chance("rollouts")
         self._voters: dict[int, Voter] = {}
-        self._since: dict[tuple[int, Stage], int] = {}  # When each stage was first reached.
+        self._since: dict[tuple[int, RolloutStage], int] = {}  # When each stage was first reached.
         self._applied_to = 0
 
     def start(self) -> None:
@@ -154,7 +154,7 @@ class Rollouts:
         """Deliver all outstanding votes to the leader just before it ends the vote."""
         self._world.tally.seen["rollouts voted on at last"] += 1
         for member in self._world.members:
-            if member.running and f"m{member.number}" in voting.awaited:
+            if member.running and f"m{member.number}" in voting.pending_voters:
                 vote = self._voters[member.number].vote(voting)
                 leader.write(None, 0, 0, encode_for_registry(vote))
 
@@ -170,25 +170,29 @@ class Rollouts:
         if not running:
             return
         desk = self._rng.choice(running)
-        registry, by = desk.machine.registry, By(member=f"m{desk.number}")
-        active, late = registry.in_force, self._world.plan.late_votes
+        registry, by = desk.machine.registry, Actor(member=f"m{desk.number}")
+        active, late = registry.active_rollout, self._world.plan.late_votes
         command: Command
         if SHOP in registry.upstreams and self._rng.random() < 0.4:
             command = PatchBackend(
                 upstream=SHOP,
                 key=SHOP_BACKEND,
-                fields=Fields(state=self._rng.choice((State.DRAINING, State.ACTIVE))),
+                fields=BackendFields(state=self._rng.choice((State.DRAINING, State.ACTIVE))),
                 force=True,
                 by=by,
                 at=0.0,
             )
-        elif active is not None and active.stage is Stage.UNCONFIRMED and self._rng.random() < 0.4:
+        elif (
+            active is not None
+            and active.stage is RolloutStage.UNCONFIRMED
+            and self._rng.random() < 0.4
+        ):
             command = EndRollout(rollout=active.id, how="confirm", by=by, at=0.0)
         elif active is not None and self._rng.random() < 0.2:
             how = self._rng.choice(("rollback", "release"))
             command = EndRollout(rollout=active.id, how=how, by=by, at=0.0)
         else:
-            command = OfferRollout(
+            command = ProposeRollout(
                 name="new.toml",
                 config="x = 1",
                 voters=tuple(f"m{each.number}" for each in running),
@@ -205,7 +209,7 @@ class Rollouts:
             return
         self._applied_to = index
         command, registry = machine.command, machine.registry
-        rollout = None if command is None else about_rollout(command, registry)
+        rollout = None if command is None else affected_rollout(command, registry)
         if command is None or rollout is None:
             return
         self._check_states(index, before, registry)
@@ -230,10 +234,14 @@ class Rollouts:
     def _check_time(self, rollout: Rollout, now: int) -> None:
         if rollout.ended is None or rollout.ended.by.source != "rollout":
             return
-        waited = Stage.VOTING if rollout.stage is Stage.ABORTED else Stage.UNCONFIRMED
-        seconds = VOTE_SECONDS_MAX if waited is Stage.VOTING else rollout.confirm_within
+        waited = (
+            RolloutStage.VOTING
+            if rollout.stage is RolloutStage.ABORTED
+            else RolloutStage.UNCONFIRMED
+        )
+        seconds = VOTE_TIMEOUT_S if waited is RolloutStage.VOTING else rollout.confirm_within
         since = self._since.get((rollout.id, waited), now)
-        confirmed = (rollout.id, Stage.IN_FORCE) in self._since
+        confirmed = (rollout.id, RolloutStage.ACTIVE) in self._since
         if confirmed or now < since + int(seconds * self._world.plan.lease_second):
             raise ViolationError("a rollout has its time", f"{rollout.id}: {rollout.why}")
 
@@ -248,7 +256,7 @@ class Rollouts:
             victim = next((m for m in self._world.members if f"m{m.number}" == offerer), None)
         if victim is None or victim.gone or not victim.running:
             return
-        votes = len(rollout.votes) - len(rollout.awaited)
+        votes = len(rollout.votes) - len(rollout.pending_voters)
         step = f"{rollout.stage.value}, {'some' if votes else 'no'} votes"
         self._world.tally.seen[f"{'leader' if by_leader else 'offerer'} killed: {step}"] += 1
         self._world.agenda.after(0, victim.crash)
@@ -261,10 +269,10 @@ class Rollouts:
 
     def missing(self, registry: Registry) -> str:
         """Describe the liveness conditions that are not met yet."""
-        active = registry.in_force
-        if registry.voting is not None:
-            return f"rollout {registry.voting.id} is not decided"
-        if active is not None and active.stage is Stage.UNCONFIRMED:
+        active = registry.active_rollout
+        if registry.voting_rollout is not None:
+            return f"rollout {registry.voting_rollout.id} is not decided"
+        if active is not None and active.stage is RolloutStage.UNCONFIRMED:
             return f"rollout {active.id} is neither confirmed nor taken back"
         wanted = active.id if active else 0
         staying = [each for each in self._world.members if not each.gone and not each.leaving]

@@ -1,4 +1,6 @@
-"""`python -m simulator.run_mutants` (`make mutants`): run all mutants with both election algorithms."""
+"""
+`python -m simulator.run_mutants` (`make mutants`): run all mutants with both election algorithms.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +8,13 @@ import gc
 import sys
 import time
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from simulator.mutants import MUTANTS, SEEDS_MAX, Mutant, catch
 from simulator.paxos_mutants import PAXOS_MUTANTS
 from simulator.plan import RULES
 from simulator.small_mutants import CAUGHT, notices
 
-HUNTS: tuple[tuple[Mutant, ElectionRule], ...] = (
+HUNTS: tuple[tuple[Mutant, ElectionAlgorithm], ...] = (
     *((mutant, rule) for rule in RULES for mutant in MUTANTS if mutant.shows_with(rule)),
     *((mutant, "paxos") for mutant in PAXOS_MUTANTS),
 )

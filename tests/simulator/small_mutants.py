@@ -10,8 +10,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from lb.cluster.pending import End, PendingProposals
-from lb.cluster.replay import Batch, Item, ItemKind, Replay
+from lb.cluster.pending import AttemptOutcome, PendingProposals
+from lb.cluster.replay import Batch, BatchItem, ItemKind, JournalState
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,
@@ -20,12 +20,12 @@ from lb.raft.messages import (
     HardState,
     Message,
     MessageType,
-    Placed,
+    ProposalPosition,
     ReadState,
 )
 from lb.raft.node import Config, Node
 from lb.registry import Registry
-from lb.registry.timers import LeaderClocks
+from lb.registry.timers import LeaderTimers
 from raft.transcripts import HERE, play, read_blocks
 from simulator.drivers import run_drivers
 from simulator.mutants import Mutant, planted
@@ -45,10 +45,10 @@ def carry_out(node: Node, log: MemoryLog) -> tuple[list[Message], list[ReadState
         reads += ready.reads
         if ready.persist is not None:
             log.save(ready.persist, ready.install)
-            node.persisted(ready.persist.seq)
-            sent += ready.persist.then_send
+            node.report_persisted(ready.persist.seq)
+            sent += ready.persist.send_after
         if ready.apply:
-            node.applied(ready.apply[-1].index)
+            node.report_applied(ready.apply[-1].index)
     return sent, reads
 
 
@@ -89,9 +89,9 @@ def what_is_applied_already_may_have_been_done() -> None:
     async def work() -> None:
         pending = PendingProposals()
         ctx = pending.new_ctx()
-        answer = pending.proposed(ctx)
-        pending.place(Placed(ctx, 5, 1), 7)
-        assert await answer is End.UNKNOWN
+        answer = pending.add_proposal(ctx)
+        pending.record_position(ProposalPosition(ctx, 5, 1), 7)
+        assert await answer is AttemptOutcome.UNKNOWN
 
     asyncio.run(work())
 
@@ -104,9 +104,9 @@ def reads_are_fresh() -> None:
 
 def a_batch_acts_once() -> None:
     """Duplicate batches in an external store are applied only once."""
-    replay = Replay(Registry("g"))
+    replay = JournalState(Registry("g"))
     acted = [
-        len(replay.take(position, Batch(1, number, (Item(ItemKind.ASK),))))
+        len(replay.apply_batch(position, Batch(1, number, (BatchItem(ItemKind.PROBE),))))
         for position, number in enumerate((1, 2, 1, 2), 1)
     ]
     assert acted == [1, 1, 0, 0]
@@ -114,13 +114,13 @@ def a_batch_acts_once() -> None:
 
 def who_leads_again_does_not_know() -> None:
     """A renewal from an earlier term is not confirmed, even if the same member leads again."""
-    clocks = LeaderClocks()
-    clocks.watch(1, Registry("g"), 0.0, 0.0)
-    assert clocks.still_leads(1, 1)
-    assert not clocks.still_leads(1, 3)
+    clocks = LeaderTimers()
+    clocks.update_term(1, Registry("g"), 0.0, 0.0)
+    assert clocks.is_leader_in(1, 1)
+    assert not clocks.is_leader_in(1, 3)
 
 
-def nobody_learns_of_another_history() -> None:
+def hide_history_mismatch() -> None:
     """Run the scenario in another_history.txt."""
     blocks = read_blocks((HERE / "another_history.txt").read_text())
     assert [each.outcome for each in play(blocks)] == [each.outcome for each in blocks]
@@ -202,7 +202,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
             (("if not ledger.log.matches(message.log_index, message.log_term):", "if False:"),),
             (),
         ),
-        nobody_learns_of_another_history,
+        hide_history_mismatch,
     ),
 )
 

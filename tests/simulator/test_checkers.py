@@ -15,7 +15,7 @@ import pytest
 
 from simulator.histories import NEVER, Call, Effect, End, History, Kind, Value
 from simulator.revisions import check_revisions, initial
-from simulator.wing_gong import Verdict, check, step_key
+from simulator.wing_gong import CheckResult, check, step_key
 
 LINE = re.compile(
     r"c(?P<client>\d) (?P<called>\d+)-(?P<returned>\d+|\*) (?P<kind>\w+) (?P<key>\w+)"
@@ -161,18 +161,18 @@ def effects_of(history: History) -> list[Effect]:
     return effects
 
 
-def verdicts(history: History) -> set[Verdict]:
+def check_results(history: History) -> set[CheckResult]:
     return {check(calls, initial(key)) for key, calls in history.by_key().items()}
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD)
 def test_search_accepts_linearizable_histories(text: str) -> None:
-    assert verdicts(read_history(text)) == {Verdict.LINEARIZABLE}
+    assert check_results(read_history(text)) == {CheckResult.LINEARIZABLE}
 
 
 @pytest.mark.parametrize("text", BAD.values(), ids=BAD)
 def test_search_rejects_non_linearizable_histories(text: str) -> None:
-    assert verdicts(read_history(text)) == {Verdict.NOT}
+    assert check_results(read_history(text)) == {CheckResult.NOT}
 
 
 def without_unknown(histories: dict[str, str]) -> dict[str, str]:
@@ -237,15 +237,15 @@ def run_register(rng: random.Random, calls: int, clients: int) -> History:
 def test_one_wrong_read_is_found_in_a_long_history(seed: int) -> None:
     rng = random.Random(seed)
     history = run_register(rng, calls=120, clients=4)
-    assert verdicts(history) == {Verdict.LINEARIZABLE}
+    assert check_results(history) == {CheckResult.LINEARIZABLE}
 
     reads = [c for c in history.calls if c.kind is Kind.READ and c.end is End.OK]
     rng.choice(reads).value = 10_000  # This value was never written.
 
-    assert verdicts(history) == {Verdict.NOT}
+    assert check_results(history) == {CheckResult.NOT}
 
 
 def test_exceeding_the_step_limit_is_not_a_pass() -> None:
     history = run_register(random.Random(1), calls=100, clients=6)
 
-    assert check(history.calls, 0, steps_max=50) is Verdict.UNKNOWN
+    assert check(history.calls, 0, steps_max=50) is CheckResult.UNKNOWN

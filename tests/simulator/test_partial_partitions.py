@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lb.model import ElectionRule
-from simulator import partial_partitions as half_broken
+from lb.model import ElectionAlgorithm
+from simulator import partial_partitions
 from simulator.partial_partitions import NETWORKS
 from simulator.plan import RULES
 from simulator.scheduler import SECOND
@@ -16,9 +16,9 @@ GAP_SECONDS_MAX = 3.0
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("name", NETWORKS)
 def test_writes_continue_under_a_partial_partition(
-    name: str, rule: ElectionRule, monkeypatch: pytest.MonkeyPatch
+    name: str, rule: ElectionAlgorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(half_broken, "BROKEN_FOR", 5 * SECOND)
+    monkeypatch.setattr(partial_partitions, "BROKEN_FOR", 5 * SECOND)
 
     seen = NETWORKS[name](0, rule)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.model import ElectionRule
+from lb.model import ElectionAlgorithm
 from lb.raft import node
 from simulator.__main__ import explain, explore
 from simulator.mutants import MUTANTS, Mutant, catch
@@ -125,7 +125,7 @@ def test_seed_is_deterministic_across_processes(seed: int) -> None:
     [(mutant, rule) for mutant, rule in HUNTS if SOAK or rule == "raft" or mutant not in MUTANTS],
     ids=lambda each: getattr(each, "name", each),
 )
-def test_mutants_are_caught(mutant: Mutant, rule: ElectionRule) -> None:
+def test_mutants_are_caught(mutant: Mutant, rule: ElectionAlgorithm) -> None:
     """Each is caught by the invariant for its hazard, or by a stronger one."""
     caught = catch(mutant, rule)
 
@@ -143,7 +143,7 @@ def test_mutants_are_caught(mutant: Mutant, rule: ElectionRule) -> None:
         (2_000_270, "raft"),  # The config that a rollout replaces was released during the vote.
     ],
 )
-def test_seeds_that_once_failed_now_pass(seed: int, rule: ElectionRule) -> None:
+def test_seeds_that_once_failed_now_pass(seed: int, rule: ElectionAlgorithm) -> None:
     outcome = run(draw(seed, rule=rule))
 
     assert not outcome.rule, explain(outcome, False, shrinks=False)

@@ -22,7 +22,7 @@ STEPS_MAX = 200_000
 Step = Callable[[Value, Call], tuple[bool, Value]]
 
 
-class Verdict(Enum):
+class CheckResult(Enum):
     """The result of checking a history."""
 
     LINEARIZABLE = "linearizable"
@@ -76,7 +76,7 @@ class _Event:
 
 def check(
     calls: Sequence[Call], start: Value, step: Step = step_key, steps_max: int = STEPS_MAX
-) -> Verdict:
+) -> CheckResult:
     """Check whether the calls on one key with initial value `start` are linearizable."""
     head, answered = _link(calls)
     taken, state = 0, start
@@ -85,7 +85,7 @@ def check(
     event = head.after
     for _ in range(steps_max):
         if not answered:
-            return Verdict.LINEARIZABLE
+            return CheckResult.LINEARIZABLE
         if event is not None and event.call is not None:
             fits, after = step(state, event.call)
             if fits and (taken | event.bit, after) not in reached:
@@ -102,7 +102,7 @@ def check(
             continue
         # This return's call is not linearized yet, so backtrack to place it earlier.
         if not stack:
-            return Verdict.NOT
+            return CheckResult.NOT
         event, state = stack.pop()
         taken &= ~event.bit
         if event.returns is not None:
@@ -110,7 +110,7 @@ def check(
             answered += 1
         event.relink()
         event = event.after
-    return Verdict.UNKNOWN
+    return CheckResult.UNKNOWN
 
 
 def _link(calls: Sequence[Call]) -> tuple[_Event, int]:

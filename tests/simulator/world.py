@@ -13,7 +13,7 @@ from itertools import islice
 
 from next_version import next_version
 
-from lb.raft.membership import MemberChange, conf_after
+from lb.raft.membership import MemberChange, apply_conf_change
 from lb.raft.messages import ConfState, Message, Role
 from simulator.clients import Client, Desk, Notes
 from simulator.disks import Disk, PlainDisk
@@ -31,7 +31,7 @@ from simulator.rollouts import Rollouts
 from simulator.scheduler import SECOND, Agenda, stream
 from simulator.shadow import Atlas, ViolationError
 from simulator.stats import Tally
-from simulator.wing_gong import Verdict, check
+from simulator.wing_gong import CheckResult, check
 
 EVENTS_MAX = 400_000  # Per run. Exceeding it indicates a livelock.
 CALM_ELECTIONS_MAX = 150  # Election timeouts allowed for convergence after faults end.
@@ -65,7 +65,7 @@ class World:
         founders = frozenset(range(1, plan.members + 1))
         learners = frozenset(range(plan.members + 1, plan.members + plan.learners + 1))
         start = ConfState(founders, learners)
-        self.invariants = Invariants(Atlas(start, conf_after), self.tally)
+        self.invariants = Invariants(Atlas(start, apply_conf_change), self.tally)
         self.network = Network(
             self.agenda, plan.links, self.chance("network"), self.tally, self._arrive
         )
@@ -233,7 +233,7 @@ class World:
                 self._step()
         if missing:
             raise ViolationError("liveness", missing)
-        self._judge()
+        self._check_history()
 
     def _step(self) -> None:
         self.agenda.step()
@@ -289,16 +289,16 @@ class World:
             if effect is not None:
                 self.effects.append(effect)
 
-    def _judge(self) -> None:
+    def _check_history(self) -> None:
         """Check that the client history is linearizable."""
         complaints = list(islice(check_revisions(self.history, self.effects), COMPLAINTS_MAX))
         if complaints:
             raise ViolationError("client histories", "; ".join(complaints))
         self.tally.seen["histories checked by revision"] += 1
         for key, calls in self.history.by_key().items():
-            verdict = check(calls, initial(key))
-            self.tally.seen[f"histories {verdict.value}"] += 1
-            if verdict is Verdict.NOT:
+            result = check(calls, initial(key))
+            self.tally.seen[f"histories {result.value}"] += 1
+            if result is CheckResult.NOT:
                 raise ViolationError("linearizability", f"of {key}: {list(map(str, calls))}")
 
 

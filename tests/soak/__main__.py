@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, Daemon, free_ports, offspring
+from e2e.harness import PATIENCE, Daemon, child_pids, free_ports
 from e2e.test_bad_backends import Process
 from e2e.test_overload import memory
 from soak.clients import Client, Failure, asking, pass_time
@@ -60,7 +60,7 @@ class Size:
 
 
 def size_of(one: Daemon) -> Size:
-    pids = [one.supervisor, *offspring(one.supervisor)]
+    pids = [one.supervisor, *child_pids(one.supervisor)]
     descriptors = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
     return Size(sum(memory(pid) for pid in pids) / 2**20, descriptors)
 
@@ -84,7 +84,7 @@ def clients_of(port: int) -> list[Client]:
 
 
 @contextmanager
-def scene_in(folder: Path, rng: random.Random) -> Iterator[Scene]:
+def scene_in(directory: Path, rng: random.Random) -> Iterator[Scene]:
     """Run three backend processes and an instance in front of them."""
     with ExitStack() as stack:
         backends = [Process(name, port) for name, port in zip("abc", free_ports(3), strict=True)]
@@ -95,8 +95,8 @@ def scene_in(folder: Path, rng: random.Random) -> Iterator[Scene]:
 
         stack.callback(close)
         config = config_of(backends, UPSTREAM, 'upstream = "app"')  # type: ignore[arg-type]  # They have addresses.
-        log = f'[access_log]\noutput = "{folder}/access.log"\n'
-        one = Daemon(folder, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
+        log = f'[access_log]\noutput = "{directory}/access.log"\n'
+        one = Daemon(directory, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
         stack.callback(one.end)
         one.start()
         scene = Scene(one, backends, rng)
@@ -126,7 +126,7 @@ def strike(scene: Scene, seconds: float) -> list[Strike]:
     return strikes
 
 
-def judge(
+def evaluate(
     strikes: Sequence[Strike], failures: Sequence[Failure]
 ) -> tuple[Counter[str], list[Failure]]:
     """Return the number of failures that each fault explains, and the unexplained failures."""
@@ -160,8 +160,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=7)
     given = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory(prefix="lb-soak-") as folder,
-        scene_in(Path(folder), random.Random(given.seed)) as scene,
+        tempfile.TemporaryDirectory(prefix="lb-soak-") as directory,
+        scene_in(Path(directory), random.Random(given.seed)) as scene,
     ):
         one = scene.one
         with asking(clients_of(one.port)) as clients:
@@ -171,7 +171,7 @@ def main() -> int:
             end = last_size(one, start)
         bugs = one.log().count("Traceback")
     failures = [each for client in clients for each in client.tally.failures]
-    excused, left = judge(strikes, failures)
+    excused, left = evaluate(strikes, failures)
     for line in table(strikes, excused):
         print(line)
     print(f"requests: {sum(client.tally.done for client in clients)}")

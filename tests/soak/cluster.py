@@ -1,11 +1,11 @@
 """
 A long-running fault test of a cluster whose members have their own networks and disks.
 
-`PYTHONPATH=tests python -m soak.cluster --seconds 3600` runs three members, then five, each for half
-of the time. Members are killed, stopped, paused and partitioned in one or both directions. Their
-disks become slow or full, and every member is replaced twice. Meanwhile clients write and read,
-backends hold leases, and processes hold locks. The exit status is 1 on a violation: `chaos.checkers`
-checks reads and writes, and `soak.ttl_checks` checks leases and locks.
+`PYTHONPATH=tests python -m soak.cluster --seconds 3600` runs three members, then five, each for
+half of the time. Members are killed, stopped, paused and partitioned in one or both directions.
+Their disks become slow or full, and every member is replaced twice. Meanwhile clients write and
+read, backends hold leases, and processes hold locks. The exit status is 1 on a violation:
+`chaos.checkers` checks reads and writes, and `soak.ttl_checks` checks leases and locks.
 
 Creating the networks and mounts requires root.
 """
@@ -27,11 +27,11 @@ from typing import Any
 
 from chaos.faults import NETWORK, PROCESSES, Deck, Scene, Strike
 from chaos.runner import CONFIG, Crowd, Lookout, alarms, restart_the_ended
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
 from soak.clients import pass_time
 from soak.netns import Wires, leave_the_machine, run
-from soak.ttl_checks import UPSTREAM, Clerk, Holder, Party, Tenant, judge_leases, judge_locks
+from soak.ttl_checks import UPSTREAM, Clerk, Holder, Party, Tenant, check_leases, check_locks
 
 MEMBERS = ("abc", "abcde")
 REPLACED = 2  # Replacements per member.
@@ -49,10 +49,10 @@ WIRES = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader 
 class Member(Instance):
     """An instance with its own network namespace and disk."""
 
-    def __init__(self, folder: Path, name: str, *, network: Wires, **more: Any) -> None:
-        super().__init__(folder, name, network=network, **more)
+    def __init__(self, directory: Path, name: str, *, network: Wires, **more: Any) -> None:
+        super().__init__(directory, name, network=network, **more)
         self._place = network.places[name]
-        self._slow = folder / "slow"
+        self._slow = directory / "slow"
         here = Path(__file__).parent / "slow_disk"
         self.environ = {
             "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
@@ -63,14 +63,14 @@ class Member(Instance):
         run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))
 
     @property
-    def desk(self) -> str:
-        return str(self.folder / "admin.sock")
+    def admin_endpoint(self) -> str:
+        return str(self.directory / "admin.sock")
 
     def write(self, config: str) -> None:
         """Write the config file, with an admin API address that this process can reach."""
         super().write(config)
         text = self.path.read_text()
-        text = text.replace(f"127.0.0.1:{self.admin_port}", f"unix:{self.desk}")
+        text = text.replace(f"127.0.0.1:{self.admin_port}", f"unix:{self.admin_endpoint}")
         self.path.write_text(text.replace(f"127.0.0.1:{self.peer_port}", self.peer_address))
 
     def launch(self, *options: str, **more: Any) -> None:
@@ -120,14 +120,14 @@ DISKS: dict[str, Strike] = {"slow disk": slow_disk, "leader's disk full": full_d
 class Soak:
     """One cluster with its clients and faults."""
 
-    def __init__(self, group: Group, wires: Wires, seed: int) -> None:
+    def __init__(self, group: Cluster, wires: Wires, seed: int) -> None:
         self.fired: Counter[str] = Counter()
         self.slowest = 0.0  # Longest member replacement, in seconds.
         self._scene = Scene(group, wires, random.Random(seed), self.fired)
         self._group = group
         self.crowd = Crowd(group, seed, rest=REST_SECONDS)
         self.lookout = Lookout(group)
-        desks = [(each.name, each.desk) for each in group]
+        desks = [(each.name, each.admin_endpoint) for each in group]
         self.clerk = Clerk(9, desks, group.leader().status()["revision"] + 1)
         self.tenants = [Tenant(number, desks, seed) for number in range(1, TENANTS + 1)]
         self.holders = [Holder(number, desks, seed) for number in range(1, HOLDERS + 1)]
@@ -144,7 +144,7 @@ class Soak:
         try:
             self._strike(seconds)
             restart_the_ended(self._group)
-            self._group.formed()
+            self._group.wait_formed()
             wrong = self._end_promises()
             wrong += self.crowd.finish()
         finally:
@@ -184,7 +184,7 @@ class Soak:
 
     def _replace(self, name: str) -> None:
         """Replace a member with a new machine while all other members are up."""
-        self._group.formed()
+        self._group.wait_formed()
         began, member = time.monotonic(), self._group[name]
         before = known(member, name)
         member.end()
@@ -222,8 +222,8 @@ class Soak:
             party.over.set()
             party.join(ENDS_SECONDS)
         leases = [lease for each in self.tenants for lease in each.leases]
-        wrong += judge_leases(leases, self.clerk.ends)
-        return wrong + list(judge_locks(held for each in self.holders for held in each.held))
+        wrong += check_leases(leases, self.clerk.ends)
+        return wrong + list(check_locks(held for each in self.holders for held in each.held))
 
     def report(self) -> Iterator[str]:
         """Yield a line for each figure."""
@@ -239,7 +239,7 @@ class Soak:
 
 def known(instance: Instance, name: str) -> dict[str, Any]:
     """Return an instance's record of a member, or a placeholder if it has none."""
-    members = instance.standing()["members"]
+    members = instance.cluster_view()["members"]
     return next((each for each in members if each["name"] == name), {"role": "", "id": 0})
 
 
@@ -258,13 +258,15 @@ def tracebacks(log: str) -> list[str]:
 def soak(names: str, seed: int, seconds: float) -> bool:
     """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
-        stack.callback(run, "umount", "--lazy", *[str(folder / name / "state") for name in names])
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
+        stack.callback(
+            run, "umount", "--lazy", *[str(directory / name / "state") for name in names]
+        )
         wires = Wires()
         stack.callback(wires.close)
         config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
         more = f"voters = {len(names)}"
-        group = Group(folder, config, names, network=wires, make=Member, more=more)
+        group = Cluster(directory, config, names, network=wires, make=Member, more=more)
         stack.callback(group.end)
         group.start()
         began = time.monotonic()

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from chaos.runner import CONFIG, Crowd, Lookout, alarms
-from e2e.cluster_harness import Group, Instance
+from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
 from soak.clients import pass_time
 
@@ -37,12 +37,12 @@ LOG = "raft"
 class Drills:
     """One cluster, old copies of its data, and the drills performed on it."""
 
-    def __init__(self, group: Group, folder: Path, seed: int) -> None:
+    def __init__(self, group: Cluster, directory: Path, seed: int) -> None:
         self.done: Counter[str] = Counter()
         self.noticed: Counter[str] = Counter()
         self.slowest = 0.0
         self._group = group
-        self._folder = folder
+        self._directory = directory
         self._rng = random.Random(seed)
         self._all: dict[str, Callable[[Instance], None]] = {
             "an older log under a newer last good registry": self._older_log,
@@ -62,7 +62,7 @@ class Drills:
                 victim = leader if name == "leader killed" else self._rng.choice(others)
                 began = time.monotonic()
                 self._all[name](victim)
-                self._group.everywhere(self._all_vote, "all vote again")
+                self._group.wait_on_all(self._all_vote, "all vote again")
                 self.slowest = max(self.slowest, time.monotonic() - began)
                 self.done[name] += 1
                 pass_time(self._rng.uniform(0.5, 2.0))
@@ -76,12 +76,12 @@ class Drills:
 
     def _copy(self, victim: Instance) -> Path:
         """Stop a member, copy its data, and let the cluster continue without it."""
-        image = self._folder / "image"
+        image = self._directory / "image"
         shutil.rmtree(image, ignore_errors=True)
         victim.stop()
         shutil.copytree(victim.data_dir, image)
         victim.launch()
-        self._group.everywhere(self._all_vote, "it is back")
+        self._group.wait_on_all(self._all_vote, "it is back")
         pass_time(self._rng.uniform(2.0, 4.0))
         victim.stop()
         return image
@@ -92,49 +92,49 @@ class Drills:
         shutil.copytree(image / LOG, victim.data_dir / LOG)
         victim.launch()
         until(
-            lambda: re.search("has lost entries|is older than", victim.standing()["detail"]),
+            lambda: re.search("has lost entries|is older than", victim.cluster_view()["detail"]),
             lambda: f"{victim.name} notices\n{victim.log()}",
             BACK_SECONDS,
         )
         self.noticed["a log that went back"] += 1
         victim.stop()
-        self._join_anew(victim)
+        self._rejoin(victim)
 
     def _older_image(self, victim: Instance) -> None:
         image = self._copy(victim)
         shutil.rmtree(victim.data_dir)
         shutil.copytree(image, victim.data_dir)
-        self._join_anew(victim)
+        self._rejoin(victim)
 
     def _empty_disk(self, victim: Instance) -> None:
         victim.end()
         victim.wipe()
-        self._start_anew(victim)
+        self._start_empty(victim)
 
     def _replaced(self, victim: Instance) -> None:
         answer = self._group.leader().admin(f"/v1/cluster/members/{victim.name}", "DELETE")
         assert answer.status == 200, answer.text
         victim.end()
         victim.wipe()
-        self._start_anew(victim)
+        self._start_empty(victim)
 
     def _killed(self, victim: Instance) -> None:
         victim.end()
         pass_time(self._rng.uniform(0.0, 2.0))
         victim.launch()
 
-    def _join_anew(self, victim: Instance) -> None:
+    def _rejoin(self, victim: Instance) -> None:
         """Rejoin as described in docs/how-to/backup-and-restore.md."""
         shutil.rmtree(victim.data_dir / LOG)
-        self._start_anew(victim)
+        self._start_empty(victim)
 
-    def _start_anew(self, victim: Instance) -> None:
+    def _start_empty(self, victim: Instance) -> None:
         others = [each for each in self._group if each is not victim]
-        before = {each["id"] for each in others[0].standing()["members"]}
+        before = {each["id"] for each in others[0].cluster_view()["members"]}
         victim.launch()
 
         def is_back() -> bool:
-            members = others[0].standing()["members"]
+            members = others[0].cluster_view()["members"]
             return any(
                 each["name"] == victim.name and each["id"] not in before and each["role"] == "voter"
                 for each in members
@@ -146,8 +146,8 @@ class Drills:
 def drill(seed: int, seconds: float) -> bool:
     """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-drills-")))
-        group = Group(folder, CONFIG)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-drills-")))
+        group = Cluster(directory, CONFIG)
         stack.callback(group.end)
         here = Path(__file__).parent / "many_snapshots"
         for each in group:
@@ -156,13 +156,13 @@ def drill(seed: int, seconds: float) -> bool:
                 "LB_SNAPSHOT_ENTRIES": str(SNAPSHOT_ENTRIES),
             }
         group.start()
-        drills = Drills(group, folder, seed)
+        drills = Drills(group, directory, seed)
         crowd, lookout = Crowd(group, seed, rest=REST_SECONDS), Lookout(group)
         crowd.start()
         lookout.start()
         try:
             drills.run(seconds)
-            group.formed()
+            group.wait_formed()
             wrong = crowd.finish()
         finally:
             lookout.finish()

@@ -31,9 +31,9 @@ class Scene:
 
     def settle(self) -> None:
         """Wait for recovery: all processes are running and all backends are in use."""
-        until(self.is_well, lambda: f"the instance is healthy\n{self.one.log()}", SETTLES_WITHIN)
+        until(self.is_healthy, lambda: f"the instance is healthy\n{self.one.log()}", SETTLES_WITHIN)
 
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether the instance has fully recovered."""
         one = self.one
         return (
@@ -144,7 +144,7 @@ def upgrade(scene: Scene) -> None:
         lambda: f"another supervisor\n{scene.one.log()}",
         SETTLES_WITHIN,
     )
-    scene.one.upgraded()
+    scene.one.wait_upgraded()
 
 
 def idle_crowd(scene: Scene) -> None:

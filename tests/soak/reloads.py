@@ -56,11 +56,11 @@ def main() -> int:
     given = parser.parse_args()
     backends = [Backend(name) for name in "ab"]
     ratios, failed = [], 0
-    with tempfile.TemporaryDirectory(prefix="lb-reloads-") as folder:
+    with tempfile.TemporaryDirectory(prefix="lb-reloads-") as directory:
         config = config_of(backends, listener='upstream = "app"').replace(
             f'"{backends[0].address}"', f'{{ address = "{backends[0].address}", weight = 2 }}'
         )
-        one = Daemon(Path(folder), '[access_log]\noutput = "off"\n' + config, workers=1)
+        one = Daemon(Path(directory), '[access_log]\noutput = "off"\n' + config, workers=1)
         try:
             one.start()
             turn(one, 1.0, 0)  # Warm up.

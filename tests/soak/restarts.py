@@ -196,7 +196,7 @@ def upgrade(one: Daemon, clients: Clients, times: int, pace: float) -> None:
         began = time.monotonic()
         until(lambda: one.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * PATIENCE)
         waited = time.monotonic() - began
-        one.upgraded()
+        one.wait_upgraded()
         pass_time(max(0.0, began + pace - time.monotonic()))
         tell(f"upgrade {number + 1}: after {waited:.1f} s", clients)
 
@@ -224,7 +224,7 @@ def main() -> int:
         parser.error(f"{most} descriptors are allowed here: fewer --clients, or ulimit -n")
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-restarts-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-restarts-")))
         addresses = [stack.enter_context(backend(name)) for name in "ab"]
         config = (
             '[access_log]\noutput = "off"\n[listener.web]\naddress = "127.0.0.1:{port}"\n'
@@ -233,7 +233,7 @@ def main() -> int:
         )
         times = f'shutdown_delay = "{GRACE:g}s"\ndrain_timeout = "{DRAIN:g}s"'
         instances = [
-            Daemon(folder / name, config, name=name, workers=1, node=times)
+            Daemon(directory / name, config, name=name, workers=1, node=times)
             for name in ("ab" if given.how == "stop" else "a")
         ]
         for one in instances:

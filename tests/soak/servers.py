@@ -61,18 +61,18 @@ def uwsgi(port: int, _: Path) -> Sequence[str | Path]:
     ]
 
 
-def apache(port: int, folder: Path) -> Sequence[str | Path]:
+def apache(port: int, directory: Path) -> Sequence[str | Path]:
     modules = "".join(
         f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"
         for name in ("mpm_event", "authz_core", "lua")
     )
-    config = folder / "apache.conf"
+    config = directory / "apache.conf"
     config.write_text(f"""{modules}
 ServerName localhost
-ServerRoot {folder}
-DefaultRuntimeDir {folder}
-PidFile {folder}/apache.pid
-ErrorLog {folder}/apache.log
+ServerRoot {directory}
+DefaultRuntimeDir {directory}
+PidFile {directory}/apache.pid
+ErrorLog {directory}/apache.log
 Listen 127.0.0.1:{port}
 LuaMapHandler "^/" {APPS}/app.lua handle
 """)
@@ -122,7 +122,7 @@ def running(command: Sequence[str | Path], port: int, log: Path) -> Iterator[Non
         process.wait(PATIENCE)
 
 
-def nginx(folder: Path, ports: Sequence[int], plain: Sequence[int], kept: Sequence[int]) -> Path:
+def nginx(directory: Path, ports: Sequence[int], plain: Sequence[int], kept: Sequence[int]) -> Path:
     """Write an nginx config that proxies each server both with and without keep-alive."""
     servers = "".join(
         f"""
@@ -136,12 +136,12 @@ def nginx(folder: Path, ports: Sequence[int], plain: Sequence[int], kept: Sequen
   }}"""
         for port, one, other in zip(ports, plain, kept, strict=True)
     )
-    temporary = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in TEMPORARY)
-    config = folder / "nginx.conf"
+    temporary = " ".join(f"{kind}_temp_path {directory}/{kind};" for kind in TEMPORARY)
+    config = directory / "nginx.conf"
     config.write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off;
-pid {folder}/nginx.pid;
-error_log {folder}/nginx-errors.log;
+pid {directory}/nginx.pid;
+error_log {directory}/nginx-errors.log;
 events {{ worker_connections 2048; }}
 http {{
   access_log off;
@@ -228,16 +228,16 @@ def main() -> int:
     ports = [free_ports(len(servers)) for _ in WAYS]
     lost: dict[tuple[str, str], Counter[str]] = {}
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-servers-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-servers-")))
         for server, port in zip(servers, ports[0], strict=True):
-            command = server.command(port, folder)
-            stack.enter_context(running(command, port, folder / f"{server.name}.log"))
-        one = Daemon(folder / "accord", accord(ports[0], ports[1]))
+            command = server.command(port, directory)
+            stack.enter_context(running(command, port, directory / f"{server.name}.log"))
+        one = Daemon(directory / "accord", accord(ports[0], ports[1]))
         stack.callback(one.end)
         one.start()
-        config = nginx(folder, ports[0], ports[2], ports[3])
+        config = nginx(directory, ports[0], ports[2], ports[3])
         command = [program("nginx"), "-c", config]
-        stack.enter_context(running(command, ports[2][0], folder / "nginx.log"))
+        stack.enter_context(running(command, ports[2][0], directory / "nginx.log"))
 
         clients = {}
         asked = Counter[str]()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from soak.ttl_checks import Ended, Held, Lease, judge_leases, judge_locks
+from soak.ttl_checks import Ended, Held, Lease, check_leases, check_locks
 
 LEASES = [Lease("u/a", 10, 5.0), Lease("u/a", 20, 25.0), Lease("u/b", 11, 99.0)]
 
@@ -21,7 +21,7 @@ LEASES = [Lease("u/a", 10, 5.0), Lease("u/a", 20, 25.0), Lease("u/b", 11, 99.0)]
     ],
 )
 def test_early_lease_expiry_is_detected(end: Ended, wrong: bool) -> None:
-    assert bool(list(judge_leases(LEASES, [end, end]))) is wrong
+    assert bool(list(check_leases(LEASES, [end, end]))) is wrong
 
 
 @pytest.mark.parametrize(
@@ -35,4 +35,4 @@ def test_early_lease_expiry_is_detected(end: Ended, wrong: bool) -> None:
     ],
 )
 def test_overlapping_holders_and_decreasing_tokens_are_detected(second: Held, wrong: bool) -> None:
-    assert bool(list(judge_locks([Held("x", 7, 1.0, 2.0), second]))) is wrong
+    assert bool(list(check_locks([Held("x", 7, 1.0, 2.0), second]))) is wrong

@@ -58,7 +58,7 @@ class Held:
     ended: float
 
 
-def judge_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str]:
+def check_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str]:
     """Check that no lease expired before its guaranteed time."""
     by_key: dict[str, list[Lease]] = defaultdict(list)
     for lease in sorted(leases, key=lambda each: each.revision):
@@ -70,7 +70,7 @@ def judge_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str
             yield f"{meant[-1]} ended {early:.2f} s too early, at revision {end.revision}"
 
 
-def judge_locks(held: Iterable[Held]) -> Iterator[str]:
+def check_locks(held: Iterable[Held]) -> Iterator[str]:
     """Check that a lock has one holder at a time and that fencing tokens increase."""
     by_lock: dict[str, list[Held]] = defaultdict(list)
     for each in sorted(held, key=lambda each: each.token):

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from lb.errors import StartError
-from lb.registry import Registry, to_plain
-from lb.storage.atomic_file import DamagedError, Disk, seal, unseal
-from lb.storage.data_dir import LOCK_FILE, lock_data_dir, settle_name
+from lb.registry import Registry, to_dict
+from lb.storage.atomic_file import CorruptFileError, Disk, decode_checksummed, encode_checksummed
+from lb.storage.data_dir import LOCK_FILE, load_or_store_name, lock_data_dir
 
 
 class WatchedDisk(Disk):
@@ -22,9 +22,9 @@ class WatchedDisk(Disk):
     def __init__(self) -> None:
         self.calls: list[tuple[str, str]] = []
 
-    def sync(self, descriptor: int) -> None:
-        self.calls.append(("sync", Path(os.readlink(f"/proc/self/fd/{descriptor}")).name))
-        super().sync(descriptor)
+    def sync(self, fd: int) -> None:
+        self.calls.append(("sync", Path(os.readlink(f"/proc/self/fd/{fd}")).name))
+        super().sync(fd)
 
     def rename(self, source: Path, target: Path) -> None:
         self.calls.append(("rename", target.name))
@@ -44,14 +44,14 @@ def test_data_is_synced_before_the_rename(tmp_path: Path) -> None:
 # --- Damage -----------------------------------------------------------------------------------
 
 
-WHOLE = seal(1, to_plain(Registry(id="g", revision=7)))
+WHOLE = encode_checksummed(1, to_dict(Registry(id="g", revision=7)))
 
 
 def test_file_truncated_anywhere_is_rejected() -> None:
-    assert unseal(WHOLE)[0] == 1
+    assert decode_checksummed(WHOLE)[0] == 1
     for length in range(len(WHOLE)):
-        with pytest.raises(DamagedError, match=r"truncated|empty|not written by"):
-            unseal(WHOLE[:length])
+        with pytest.raises(CorruptFileError, match=r"truncated|empty|not written by"):
+            decode_checksummed(WHOLE[:length])
 
 
 def test_file_corrupted_anywhere_is_rejected() -> None:
@@ -59,8 +59,8 @@ def test_file_corrupted_anywhere_is_rejected() -> None:
         for flip in (1, 0x20):
             changed = bytearray(WHOLE)
             changed[place] ^= flip
-            with pytest.raises(DamagedError):
-                unseal(bytes(changed))
+            with pytest.raises(CorruptFileError):
+                decode_checksummed(bytes(changed))
 
 
 @pytest.mark.parametrize(
@@ -72,19 +72,19 @@ def test_file_corrupted_anywhere_is_rejected() -> None:
     ],
 )
 def test_damage_reason_is_reported(data: bytes, reason: str) -> None:
-    with pytest.raises(DamagedError, match=reason):
-        unseal(data)
+    with pytest.raises(CorruptFileError, match=reason):
+        decode_checksummed(data)
 
 
 def test_sealed_data_round_trips_and_detects_changes() -> None:
     body = {"text": 'ends in "}\n', "n": [1, 2.5, None]}
-    data = seal(3, body)
+    data = encode_checksummed(3, body)
 
-    assert unseal(data) == (3, body)
-    with pytest.raises(DamagedError, match="extra data"):
-        unseal(data + b"\n")
-    with pytest.raises(DamagedError, match="checksum"):
-        unseal(data.replace(b'"format":3', b'"format":4'))
+    assert decode_checksummed(data) == (3, body)
+    with pytest.raises(CorruptFileError, match="extra data"):
+        decode_checksummed(data + b"\n")
+    with pytest.raises(CorruptFileError, match="checksum"):
+        decode_checksummed(data.replace(b'"format":3', b'"format":4'))
 
 
 # --- The data_dir -----------------------------------------------------------------------------
@@ -170,10 +170,10 @@ def test_read_only_data_dir_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_the_name_in_the_data_dir_wins(tmp_path: Path) -> None:
-    assert settle_name(tmp_path, "a") == ("a", None)
-    assert settle_name(tmp_path, "a") == ("a", None)
+    assert load_or_store_name(tmp_path, "a") == ("a", None)
+    assert load_or_store_name(tmp_path, "a") == ("a", None)
 
-    name, warning = settle_name(tmp_path, "b")
+    name, warning = load_or_store_name(tmp_path, "b")
 
     assert name == "a"
     assert warning
@@ -181,8 +181,8 @@ def test_the_name_in_the_data_dir_wins(tmp_path: Path) -> None:
 
 
 def test_damaged_name_is_reported(tmp_path: Path) -> None:
-    settle_name(tmp_path, "a")
+    load_or_store_name(tmp_path, "a")
     (tmp_path / "node.json").write_bytes(b"{")
 
     with pytest.raises(StartError, match=r"cannot load .*node\.json"):
-        settle_name(tmp_path, "a")
+        load_or_store_name(tmp_path, "a")

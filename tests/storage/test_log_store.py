@@ -14,9 +14,9 @@ import pytest
 from lb.errors import StartError
 from lb.raft.messages import HardState, SnapMeta, Snapshot
 from lb.storage.filesystem import RealFileSystem
-from lb.storage.log_store import DiskFullError, Sizes, Storage, StorageFailedError
+from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes, StorageFailedError
 from lb.storage.recovery import NoLogError, read_log
-from lb.storage.wal import DamagedLog
+from lb.storage.wal import CorruptLog
 from raft.fake_disk import (
     CONF,
     GROUP,
@@ -38,14 +38,14 @@ def snapshot(index: int, term: int = 1, data: bytes = b"") -> Snapshot:
     return Snapshot(SnapMeta(index, term, CONF), data or b"state after %d" % index)
 
 
-def fill(storage: Storage, first: int, last: int, size: int = 700) -> None:
+def fill(storage: LogStore, first: int, last: int, size: int = 700) -> None:
     """Write one entry per frame, and commit all but the last."""
     for index in range(first, last + 1):
         storage.write([persist(entry(index, data=b"x" * size), hard=(1, 7, index - 1))])
-        storage.tend()
+        storage.preallocate()
 
 
-def refuses_proposals(storage: Storage) -> bool:
+def refuses_proposals(storage: LogStore) -> bool:
     return storage.full
 
 
@@ -103,7 +103,7 @@ def test_new_segment_uses_the_expected_system_call_order() -> None:
     disk.trace = []
 
     storage.write([persist(entry(8, data=b"x" * 700))])
-    storage.tend()
+    storage.preallocate()
 
     assert disk.trace == [
         "pwrite spare.tmp",
@@ -247,7 +247,7 @@ def test_older_snapshot_is_used_if_the_log_continues_from_it(damage: str) -> Non
     else:
         disk.unlink(file)
 
-    storage, recovered = Storage.open(disk, PATH, SMALL)
+    storage, recovered = LogStore.open(disk, PATH, SMALL)
 
     assert recovered.snapshot.index == 10
     assert recovered.data == b"state after 10"
@@ -266,8 +266,8 @@ def test_a_damaged_snapshot_without_the_log_before_it_is_damage() -> None:
     disk, file = with_two_snapshots(compacted=25)
     disk.flip(file, 100)
 
-    with pytest.raises(DamagedLog) as caught:
-        Storage.open(disk, PATH, SMALL)
+    with pytest.raises(CorruptLog) as caught:
+        LogStore.open(disk, PATH, SMALL)
 
     assert caught.value.file == file
 
@@ -276,7 +276,7 @@ def test_any_flipped_byte_in_a_snapshot_is_detected() -> None:
     disk, file = with_two_snapshots(compacted=25)
     for offset in range(len(disk.read(file))):
         disk.flip(file, offset, 0x10)
-        with pytest.raises(DamagedLog) as caught:
+        with pytest.raises(CorruptLog) as caught:
             read_log(disk, PATH)
         assert caught.value.file == file
         disk.flip(file, offset, 0x10)
@@ -288,19 +288,19 @@ def test_snapshots_without_a_log_are_damage_not_a_first_start() -> None:
     for name in segments(disk):
         disk.unlink(name)
 
-    with pytest.raises(DamagedLog, match="belongs to it is missing"):
-        Storage.open(disk, PATH, SMALL)
+    with pytest.raises(CorruptLog, match="belongs to it is missing"):
+        LogStore.open(disk, PATH, SMALL)
 
 
 def test_missing_log_is_an_error_rather_than_an_empty_log() -> None:
     with pytest.raises(NoLogError):
-        Storage.open(fake_disk(), PATH, SMALL)
+        LogStore.open(fake_disk(), PATH, SMALL)
 
 
 # --- Disk errors ------------------------------------------------------------------------------
 
 
-def work(storage: Storage) -> None:
+def work(storage: LogStore) -> None:
     fill(storage, 1, 20)
     storage.save_snapshot(snapshot(15))
     storage.compact(15)
@@ -344,7 +344,7 @@ def test_an_error_of_any_call_is_final(number: int) -> None:
     with pytest.raises(StorageFailedError):
         storage.write([persist(entry(99))])
     with pytest.raises(StorageFailedError):
-        storage.tend()
+        storage.preallocate()
     with pytest.raises(StorageFailedError):
         storage.compact(1)
     with pytest.raises(StorageFailedError):
@@ -353,8 +353,8 @@ def test_an_error_of_any_call_is_final(number: int) -> None:
     disk.kill()
 
     if "sync" in CALLS[number]:  # Readable data may be only in the page cache.
-        with pytest.raises(DamagedLog, match="fsync failed"):
-            Storage.open(disk, PATH, SMALL)
+        with pytest.raises(CorruptLog, match="fsync failed"):
+            LogStore.open(disk, PATH, SMALL)
     else:
         reopened(disk)
 
@@ -364,8 +364,8 @@ def test_an_unreadable_file_is_damage() -> None:
     new_log(disk, persist(entry(1))).close()
     disk.fault = lambda call, path: errno.EIO if call == "read" and "wal" in path else 0
 
-    with pytest.raises(DamagedLog, match="cannot read") as caught:
-        Storage.open(disk, PATH, SMALL)
+    with pytest.raises(CorruptLog, match="cannot read") as caught:
+        LogStore.open(disk, PATH, SMALL)
 
     assert caught.value.file == segments(disk)[0]
 
@@ -375,7 +375,7 @@ def test_a_directory_in_use_is_refused() -> None:
     storage = new_log(disk)
 
     with pytest.raises(StartError, match="in use"):
-        Storage.open(disk, PATH, SMALL)
+        LogStore.open(disk, PATH, SMALL)
 
     storage.close()
     reopened(disk)
@@ -393,11 +393,11 @@ def test_full_disk_rejects_proposals_but_keeps_required_writes() -> None:
     assert f"{PATH}/reserve" not in disk.list_directory(PATH)
     fill(storage, 13, 20)  # These fit in the space freed from the reserve.
     storage.write([persist(hard=(2, 1, 19))])
-    storage.tend()
+    storage.preallocate()
     assert refuses_proposals(storage)
 
     disk.capacity += 64 << 10
-    storage.tend()
+    storage.preallocate()
 
     assert not refuses_proposals(storage)
     assert "reserve" in disk.list_directory(PATH)
@@ -430,7 +430,7 @@ def test_no_space_for_a_snapshot_is_not_fatal() -> None:
     assert not [name for name in disk.list_directory(PATH) if name.startswith("snap-")]
     fill(storage, 6, 6)
     disk.capacity = None
-    storage.tend()
+    storage.preallocate()
     storage.save_snapshot(snapshot(4, data=b"x" * 2000))
     storage.close()
 
@@ -445,7 +445,7 @@ def test_startup_on_a_full_disk_uses_the_reserve() -> None:
     disk.unlink(f"{PATH}/spare.tmp")
     disk.capacity = disk.used
 
-    storage, recovered = Storage.open(disk, PATH, SMALL)
+    storage, recovered = LogStore.open(disk, PATH, SMALL)
 
     assert refuses_proposals(storage)
     assert recovered.hard == HardState(1, 7, 4)
@@ -470,15 +470,15 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_storage_works_on_a_real_file_system(tmp_path: Path) -> None:
     files, path = RealFileSystem(), str(tmp_path / "raft")
-    storage = Storage.create(files, path, GROUP, CONF, SMALL)
+    storage = LogStore.create(files, path, GROUP, CONF, SMALL)
     fill(storage, 1, 40)
     storage.save_snapshot(snapshot(30, data=b"state" * 500_000))
     storage.compact(25)
     with pytest.raises(StartError, match="in use"):
-        Storage.open(files, path, SMALL)
+        LogStore.open(files, path, SMALL)
     storage.close()
 
-    storage, recovered = Storage.open(files, path, SMALL)
+    storage, recovered = LogStore.open(files, path, SMALL)
     storage.close()
 
     assert recovered.hard == HardState(1, 7, 39)
@@ -490,14 +490,14 @@ def test_storage_works_on_a_real_file_system(tmp_path: Path) -> None:
 
 def test_torn_tail_is_recovered_on_a_real_file_system(tmp_path: Path) -> None:
     files, path = RealFileSystem(), str(tmp_path / "raft")
-    storage = Storage.create(files, path, GROUP, CONF, SMALL)
+    storage = LogStore.create(files, path, GROUP, CONF, SMALL)
     fill(storage, 1, 3)
     storage.close()
     segment = Path(path) / "wal-0000000001"
     with open(segment, "r+b") as file:
         file.truncate(4 * 512 + 1000)
 
-    storage, recovered = Storage.open(files, path, SMALL)
+    storage, recovered = LogStore.open(files, path, SMALL)
     storage.close()
 
     assert indexes(recovered) == [1]
@@ -523,8 +523,8 @@ def test_space_is_written_if_preallocation_is_unavailable(
 
 def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
-    sizes = Sizes(segment=64 << 10, reserve=128 << 10)
-    storage = Storage.create(files, path, GROUP, CONF, sizes)
+    sizes = PreallocSizes(segment=64 << 10, reserve=128 << 10)
+    storage = LogStore.create(files, path, GROUP, CONF, sizes)
     filler = tiny_disk / "filler"
     with open(filler, "wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
         os.posix_fallocate(file.fileno(), 0, 1 << 20)
@@ -540,7 +540,7 @@ def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
         storage.save_snapshot(snapshot(index, data=bytes(1 << 20)))
     fill(storage, index + 51, index + 60)
     filler.unlink()
-    storage.tend()
+    storage.preallocate()
     assert not refuses_proposals(storage)
     storage.save_snapshot(snapshot(index))
     storage.close()
@@ -550,7 +550,7 @@ def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
 
 def test_file_system_full_to_the_last_byte_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
-    storage = Storage.create(files, path, GROUP, CONF, Sizes(64 << 10, 128 << 10))
+    storage = LogStore.create(files, path, GROUP, CONF, PreallocSizes(64 << 10, 128 << 10))
     with pytest.raises(StorageFailedError, match="No space"):
         fill(storage, 1, 5000)
     promised = storage.last_index - 1

@@ -14,13 +14,13 @@ from collections.abc import Callable
 
 import pytest
 
-from lb.raft.messages import ConfState, Entry, HardState, Persist, SnapMeta, Snapshot
-from lb.storage.log_store import Sizes, Storage
-from lb.storage.recovery import NoLogError, Recovered, read_log
-from lb.storage.wal import DamagedLog
+from lb.raft.messages import ConfState, Entry, HardState, PersistRequest, SnapMeta, Snapshot
+from lb.storage.log_store import LogStore, PreallocSizes
+from lb.storage.recovery import NoLogError, RecoveredState, read_log
+from lb.storage.wal import CorruptLog
 from raft.fake_disk import CONF, GROUP, PATH, FakeDisk, PowerCut, entry, fake_disk, persist
 
-TINY = Sizes(segment=6 << 10, reserve=2 << 10)
+TINY = PreallocSizes(segment=6 << 10, reserve=2 << 10)
 LATER = ConfState(frozenset({7}), frozenset())
 
 
@@ -32,7 +32,7 @@ class Promises:
         self.snapshot = Snapshot(SnapMeta(0, 0, CONF), b"")
         self.entries: dict[int, Entry] = {}
 
-    def take(self, one: Persist | Snapshot) -> None:
+    def take(self, one: PersistRequest | Snapshot) -> None:
         if isinstance(one, Snapshot):
             self.snapshot = one
             self.commit(one.meta.index)
@@ -50,7 +50,7 @@ class Promises:
     def commit(self, index: int) -> None:
         self.hard = HardState(self.hard.term, self.hard.vote, max(self.hard.commit, index))
 
-    def kept_by(self, recovered: Recovered) -> bool:
+    def kept_by(self, recovered: RecoveredState) -> bool:
         """
         Whether the recovered state matches exactly, except for entries covered by the snapshot.
         """
@@ -73,7 +73,7 @@ class Story:
         self.maybe: Promises | None = Promises()  # Includes the step in progress.
 
     def run(self, disk: FakeDisk) -> None:
-        storage = Storage.create(disk, PATH, GROUP, CONF, TINY)
+        storage = LogStore.create(disk, PATH, GROUP, CONF, TINY)
         self.sure = self.maybe
         for index in range(1, 9):
             self.write(storage, persist(entry(index), hard=(1, 7, max(0, index - 3))))
@@ -95,25 +95,25 @@ class Story:
         storage.compact(35)
         storage.close()
 
-    def write(self, storage: Storage, one: Persist) -> None:
+    def write(self, storage: LogStore, one: PersistRequest) -> None:
         self.begin(one)
         storage.write([one])
         self.sure = self.maybe
-        storage.tend()
+        storage.preallocate()
 
-    def save(self, storage: Storage, index: int, term: int) -> None:
+    def save(self, storage: LogStore, index: int, term: int) -> None:
         snapshot = Snapshot(SnapMeta(index, term, CONF if index < 30 else LATER), state(index))
         self.begin(snapshot)
         storage.put_snapshot(snapshot)
         storage.mark_snapshot(snapshot.meta)
         self.sure = self.maybe
 
-    def begin(self, one: Persist | Snapshot) -> None:
+    def begin(self, one: PersistRequest | Snapshot) -> None:
         self.maybe = copy.deepcopy(self.sure)
         assert self.maybe is not None
         self.maybe.take(one)
 
-    def judge(self, disk: FakeDisk) -> None:
+    def evaluate(self, disk: FakeDisk) -> None:
         """Fail unless the disk has all acknowledged data and at most one more step."""
         try:
             recovered = read_log(disk, PATH).recovered
@@ -146,11 +146,11 @@ def cut_story(call: int, seed: int, keep: float) -> tuple[Story, FakeDisk]:
     return story, disk
 
 
-def start(disk: FakeDisk) -> Storage:
+def start(disk: FakeDisk) -> LogStore:
     try:
-        return Storage.open(disk, PATH, TINY)[0]
+        return LogStore.open(disk, PATH, TINY)[0]
     except NoLogError:
-        return Storage.create(disk, PATH, GROUP, CONF, TINY)
+        return LogStore.create(disk, PATH, GROUP, CONF, TINY)
 
 
 CALLS = calls_of(Story())
@@ -161,9 +161,9 @@ def sweep() -> None:
     for call in range(CALLS):
         for seed, keep in enumerate(KEEPS):
             story, disk = cut_story(call, seed, keep)
-            story.judge(disk)
+            story.evaluate(disk)
             start(disk).close()
-            story.judge(disk)
+            story.evaluate(disk)
 
 
 def test_script_covers_every_kind_of_step() -> None:
@@ -198,7 +198,7 @@ def test_power_cut_during_recovery_loses_nothing() -> None:
             except PowerCut:
                 cuts += 1
             disk.power_cut()
-            story.judge(disk)
+            story.evaluate(disk)
             storage = start(disk)
             last = storage.last_index
             storage.write([persist(entry(last + 1, 9), hard=(9, 7, 0))])
@@ -216,7 +216,7 @@ def test_process_crash_at_any_system_call_loses_nothing() -> None:
         with pytest.raises(PowerCut):
             story.run(disk)
         disk.kill()
-        story.judge(disk)
+        story.evaluate(disk)
         storage = start(disk)
         seen = read_log(disk, PATH).recovered
         storage.close()
@@ -224,23 +224,23 @@ def test_process_crash_at_any_system_call_loses_nothing() -> None:
         assert read_log(disk, PATH).recovered == seen
 
 
-def no_sync(storage: Storage, file: object) -> None:
+def no_sync(storage: LogStore, file: object) -> None:
     """Acknowledge without syncing."""
 
 
-def no_directory_sync(storage: Storage) -> None:
+def no_directory_sync(storage: LogStore) -> None:
     """Treat directory entries as durable without syncing."""
 
 
-def release_first(storage: Storage, snapshot: Snapshot) -> None:
+def release_first(storage: LogStore, snapshot: Snapshot) -> None:
     """Release the log before the snapshot is written."""
     storage._mark = snapshot.meta
-    storage._sound_index = snapshot.meta.index
+    storage._intact_index = snapshot.meta.index
     storage.compact(snapshot.meta.index)
     SAVE(storage, snapshot)
 
 
-SAVE = Storage.put_snapshot
+SAVE = LogStore.put_snapshot
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ SAVE = Storage.put_snapshot
 def test_sweep_detects_injected_bugs(
     method: str, mistake: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Storage, method, mistake)
+    monkeypatch.setattr(LogStore, method, mistake)
 
-    with pytest.raises((AssertionError, DamagedLog)):
+    with pytest.raises((AssertionError, CorruptLog)):
         sweep()

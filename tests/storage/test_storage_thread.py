@@ -19,11 +19,11 @@ import pytest
 
 from e2e.harness import until
 from lb.ipc.child import EXIT_DISK_FAILED
-from lb.raft.messages import HardState, Persist, SnapMeta, Snapshot
+from lb.raft.messages import HardState, PersistRequest, SnapMeta, Snapshot
 from lb.storage.filesystem import RealFileSystem
-from lb.storage.log_store import Sizes, Storage, StorageFailedError
+from lb.storage.log_store import LogStore, PreallocSizes, StorageFailedError
 from lb.storage.recovery import read_log
-from lb.storage.storage_thread import GROUP_MAX, StorageThread, Synced
+from lb.storage.storage_thread import BATCH_MAX, StorageThread, SyncResult
 from raft.fake_disk import CONF, GROUP, PATH, SMALL, FakeDisk, entry, fake_disk, new_log, read_back
 
 PATIENCE = 60.0
@@ -57,7 +57,7 @@ class Loop:
     def call_soon(self, call: Callable[[], None]) -> None:
         self._calls.put(call)
 
-    def on_synced(self, synced: Synced) -> None:
+    def on_synced(self, synced: SyncResult) -> None:
         assert synced.seconds >= 0
         self.synced += [persist.seq for persist in synced.persists]
         self.groups.append(len(synced.persists))
@@ -75,7 +75,7 @@ class Loop:
 
 
 @contextmanager
-def storing(disk: FakeDisk, loop: Loop, sizes: Sizes = SMALL) -> Iterator[StorageThread]:
+def storing(disk: FakeDisk, loop: Loop, sizes: PreallocSizes = SMALL) -> Iterator[StorageThread]:
     storage = new_log(disk, sizes=sizes)
     thread = StorageThread(storage, loop.call_soon, loop.on_synced, loop.failed.append)
     thread.start()
@@ -89,14 +89,14 @@ def synced_all(loop: Loop, count: int) -> bool:
     return len(loop.synced) == count
 
 
-def write(seq: int) -> Persist:
-    return Persist(seq, HardState(1, 7, seq - 1), (entry(seq),), None, True, ())
+def write(seq: int) -> PersistRequest:
+    return PersistRequest(seq, HardState(1, 7, seq - 1), (entry(seq),), None, True, ())
 
 
-def large(seq: int) -> Persist:
+def large(seq: int) -> PersistRequest:
     """Return a write so large that a segment holds only a few."""
     said = entry(seq, data=b"x" * 1_000)
-    return Persist(seq, HardState(1, 7, seq - 1), (said,), None, True, ())
+    return PersistRequest(seq, HardState(1, 7, seq - 1), (said,), None, True, ())
 
 
 def test_writes_that_queue_up_share_one_sync() -> None:
@@ -122,18 +122,18 @@ def test_writes_that_queue_up_share_one_sync() -> None:
 def test_disk_stall_and_recovery_are_each_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("lb.storage.storage_thread.SILENT_SECONDS", 0.05)
+    monkeypatch.setattr("lb.storage.storage_thread.HUNG_AFTER_S", 0.05)
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
-        assert not thread.silent
+        assert not thread.is_hung
         gate = Gate(disk)
         thread.submit(write(1))
-        until(lambda: thread.silent, "the disk is noticed to hang")
-        thread.watch()
-        thread.watch()
+        until(lambda: thread.is_hung, "the disk is noticed to hang")
+        thread.log_disk_state()
+        thread.log_disk_state()
         gate.open()
-        until(lambda: not thread.silent, "it answers")
-        thread.watch()
+        until(lambda: not thread.is_hung, "it answers")
+        thread.log_disk_state()
 
     said = [record.getMessage() for record in caplog.records]
     assert ["has not responded" in each for each in said] == [True, False]
@@ -143,10 +143,10 @@ def test_log_survives_file_descriptor_exhaustion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A flood may use up all descriptors. That is not a disk error and must not be fatal."""
-    sizes, files, path = Sizes(8192, 8192), RealFileSystem(), str(tmp_path / "raft")
+    sizes, files, path = PreallocSizes(8192, 8192), RealFileSystem(), str(tmp_path / "raft")
     loop, kernels = Loop(), os.open
     refused: list[str] = []
-    storage = Storage.create(files, path, GROUP, CONF, sizes)
+    storage = LogStore.create(files, path, GROUP, CONF, sizes)
 
     def open_(name: str, flags: int, mode: int = 0) -> int:
         if len(refused) % 2:
@@ -155,7 +155,7 @@ def test_log_survives_file_descriptor_exhaustion(
         refused.append(name)
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    monkeypatch.setattr("lb.storage.filesystem.DESCRIPTOR_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("lb.storage.filesystem.FD_RETRY_S", 0.0)
     monkeypatch.setattr("lb.storage.filesystem.os.open", open_)
     thread = StorageThread(storage, loop.call_soon, loop.on_synced, loop.failed.append)
     thread.start()
@@ -177,12 +177,12 @@ def test_batch_size_is_limited() -> None:
         gate = Gate(disk)
         thread.submit(write(1))
         assert gate.reached.wait(PATIENCE)
-        for seq in range(2, GROUP_MAX + 12):
+        for seq in range(2, BATCH_MAX + 12):
             thread.submit(write(seq))
         gate.open()
-        loop.run_until(lambda: len(loop.synced) == GROUP_MAX + 11)
+        loop.run_until(lambda: len(loop.synced) == BATCH_MAX + 11)
 
-    assert loop.groups == [1, GROUP_MAX, 10]
+    assert loop.groups == [1, BATCH_MAX, 10]
 
 
 def test_the_event_loop_never_waits_for_the_disk() -> None:
@@ -191,7 +191,7 @@ def test_the_event_loop_never_waits_for_the_disk() -> None:
         seqs: list[int] = []
         done = asyncio.Event()
 
-        def on_synced(synced: Synced) -> None:
+        def on_synced(synced: SyncResult) -> None:
             assert threading.current_thread() is threading.main_thread()
             seqs.extend(persist.seq for persist in synced.persists)
             done.set()
@@ -315,7 +315,7 @@ def test_snapshot_on_a_full_disk_fails_and_writes_continue() -> None:
 def test_snapshot_may_use_the_reserve_if_space_for_votes_remains() -> None:
     disk, loop = fake_disk(), Loop()
     told: list[bool] = []
-    sizes = Sizes(segment=8 << 10, reserve=32 << 10)
+    sizes = PreallocSizes(segment=8 << 10, reserve=32 << 10)
     with storing(disk, loop, sizes) as thread:
         thread.submit(write(1))
         loop.run_until(lambda: loop.synced == [1])
@@ -337,7 +337,7 @@ def test_received_snapshot_is_stored() -> None:
     with storing(disk, loop) as thread:
         thread.put_snapshot(Snapshot(meta, b"sent"), told.append)
         loop.run_until(lambda: told == [True])
-        thread.submit(Persist(1, HardState(2, 0, 9), (), meta, True, ()))
+        thread.submit(PersistRequest(1, HardState(2, 0, 9), (), meta, True, ()))
         loop.run_until(lambda: loop.synced == [1])
 
     assert read_log(disk, PATH).recovered.data == b"sent"
@@ -349,10 +349,10 @@ def test_write_on_a_full_disk_waits_for_space() -> None:
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
         told = fill_up(thread, loop)
-        assert not thread.silent
+        assert not thread.is_hung
         disk.capacity = None
         loop.run_until(lambda: len(loop.synced) == told + 1)
-        assert not thread.waits_for_room
+        assert not thread.waiting_for_space
 
     assert loop.synced == list(range(1, told + 2))
     assert not loop.failed
@@ -363,7 +363,7 @@ def fill_up(thread: StorageThread, loop: Loop) -> int:
     """Write until the disk is full, and return the number of successful writes."""
     for seq in range(1, 1_000):
         thread.submit(large(seq))
-        until(lambda: loop.has_calls or thread.waits_for_room, "it is written, or waits")
+        until(lambda: loop.has_calls or thread.waiting_for_space, "it is written, or waits")
         if not loop.has_calls:
             return seq - 1
         loop.run_until(partial(synced_all, loop, seq))
@@ -394,7 +394,7 @@ def test_write_waiting_for_space_does_not_block_the_rest_of_its_batch() -> None:
         assert gate.reached.wait(PATIENCE)
         disk.capacity = disk.used
         said = entry(2, data=b"x" * 100_000)
-        thread.submit(Persist(2, HardState(1, 7, 1), (said,), None, True, ()))
+        thread.submit(PersistRequest(2, HardState(1, 7, 1), (said,), None, True, ()))
         closing = threading.Thread(target=thread.close)
         closing.start()
         until(lambda: thread.queued == 2, "the end is queued, too")
@@ -421,7 +421,7 @@ def test_closing_does_not_wait_for_room() -> None:
 def test_free_space_is_rechecked_while_the_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("lb.storage.storage_thread.TEND_EVERY", 0.01)
+    monkeypatch.setattr("lb.storage.storage_thread.SPACE_CHECK_INTERVAL_S", 0.01)
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
@@ -443,7 +443,7 @@ def test_a_bug_in_the_thread_is_not_silent() -> None:
     threading.excepthook = lambda arguments: seen.append(arguments.exc_value)
     try:
         with storing(disk, loop) as thread:
-            thread.submit(Persist(1, None, (entry(5),), None, True, ()))
+            thread.submit(PersistRequest(1, None, (entry(5),), None, True, ()))
     finally:
         threading.excepthook = before
 
@@ -456,7 +456,7 @@ def test_a_storage_reopens_what_its_thread_wrote() -> None:
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         thread.submit(write(1))
-    storage, recovered = Storage.open(disk, PATH, SMALL)
+    storage, recovered = LogStore.open(disk, PATH, SMALL)
     storage.close()
 
     assert recovered.identity == GROUP

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import Daemon, copy_of_package
-from lb.supervisor.bytecode import IMPORTED_LAST, write_missing
+from lb.supervisor.bytecode import IMPORTED_LAST, write_missing_pyc
 
 
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    folder = tmp_path / "fresh"
-    folder.mkdir()
-    (folder / "__init__.py").write_text("raise SystemExit\n")
-    (folder / "broken.py").write_text("this is not Python\n")
+    directory = tmp_path / "fresh"
+    directory.mkdir()
+    (directory / "__init__.py").write_text("raise SystemExit\n")
+    (directory / "broken.py").write_text("this is not Python\n")
     monkeypatch.syspath_prepend(tmp_path)
-    return folder
+    return directory
 
 
 def bytecode_of(path: Path) -> Path:
@@ -27,7 +27,7 @@ def bytecode_of(path: Path) -> Path:
 
 
 def test_bytecode_is_written_without_importing(package: Path) -> None:
-    write_missing([("nobody_has_this", "*.py"), ("fresh", "*.py")])
+    write_missing_pyc([("nobody_has_this", "*.py"), ("fresh", "*.py")])
 
     assert list((package / "__pycache__").iterdir()) == [bytecode_of(package / "__init__.py")]
     assert "fresh" not in sys.modules
@@ -36,7 +36,7 @@ def test_bytecode_is_written_without_importing(package: Path) -> None:
 def test_no_bytecode_is_written_if_disabled(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
-    write_missing([("fresh", "*.py")])
+    write_missing_pyc([("fresh", "*.py")])
 
     assert not (package / "__pycache__").exists()
 

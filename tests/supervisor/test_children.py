@@ -15,16 +15,16 @@ import pytest
 from lb.errors import StartError
 from lb.ipc.channel import Message
 from lb.supervisor.children import (
-    LONGEST_WAIT,
-    RUNNING,
-    SILENT_AFTER,
-    STEADY,
+    BACKOFF_MAX_S,
+    HEARTBEAT_TIMEOUT_S,
+    RUNNING_PIDS,
+    STABLE_UPTIME_S,
     Backoff,
     Child,
     ChildStage,
-    environment,
-    no_first_process,
-    silent_after_beat,
+    child_environment,
+    find_hung_children,
+    first_spawn_error,
 )
 
 
@@ -38,53 +38,56 @@ def kid(beat_at: float, *, welcomed: bool = True) -> Child:
         ([60.0], [0.0]),  # The first restart is immediate.
         ([0.1], [0.0]),  # This holds even after a short run.
         ([0.1, 0.1, 0.1, 0.1], [0.0, 0.1, 0.2, 0.4]),  # A crash loop backs off.
-        ([0.1, 0.1, STEADY, 0.1], [0.0, 0.1, 0.0, 0.1]),  # A stable run resets the backoff.
+        (
+            [0.1, 0.1, STABLE_UPTIME_S, 0.1],
+            [0.0, 0.1, 0.0, 0.1],
+        ),  # A stable run resets the backoff.
     ],
 )
 def test_restart_backoff(lives: list[float], waits: list[float]) -> None:
     backoff = Backoff()
-    assert [backoff.wait_after(lived) for lived in lives] == pytest.approx(waits)
+    assert [backoff.next_delay(lived) for lived in lives] == pytest.approx(waits)
 
 
 def test_backoff_is_capped() -> None:
     backoff = Backoff()
-    assert max(backoff.wait_after(0.0) for _ in range(1000)) == LONGEST_WAIT
+    assert max(backoff.next_delay(0.0) for _ in range(1000)) == BACKOFF_MAX_S
 
 
 def test_child_without_recent_heartbeats_is_unresponsive() -> None:
-    speaker, hanging, well = kid(99.0), kid(100.0 - SILENT_AFTER - 0.1), kid(98.0)
+    speaker, hanging, well = kid(99.0), kid(100.0 - HEARTBEAT_TIMEOUT_S - 0.1), kid(98.0)
     starting = kid(0.0, welcomed=False)
 
-    assert silent_after_beat([speaker, hanging, well, starting], speaker, 100.0) == [hanging]
+    assert find_hung_children([speaker, hanging, well, starting], speaker, 100.0) == [hanging]
 
 
 def test_machine_stall_marks_no_child_unresponsive() -> None:
     speaker, other = kid(50.0), kid(50.0)
 
-    assert silent_after_beat([speaker, other], speaker, 100.0) == []
+    assert find_hung_children([speaker, other], speaker, 100.0) == []
     # The speaker merely resumed first.
-    assert silent_after_beat([speaker, other], speaker, 100.1) == []
-    assert silent_after_beat([speaker, other], speaker, 102.0) == []
-    assert silent_after_beat([speaker, other], other, 102.1) == []
+    assert find_hung_children([speaker, other], speaker, 100.1) == []
+    assert find_hung_children([speaker, other], speaker, 102.0) == []
+    assert find_hung_children([speaker, other], other, 102.1) == []
 
 
 def test_heartbeat_timeout_starts_at_the_first_message() -> None:
     """On an overloaded machine, startup can take longer than the heartbeat timeout."""
     child = Child.__new__(Child)  # No process is started.
     child.loop = cast(asyncio.AbstractEventLoop, SimpleNamespace(time=lambda: 100.0))
-    child.standing, child.beat_at = ChildStage.STARTED, 0.0
+    child.stage, child.heartbeat_at = ChildStage.STARTED, 0.0
 
     def welcome(heard: Child, *_: object) -> None:
-        heard.standing = ChildStage.WELCOMED
+        heard.stage = ChildStage.INITIALIZED
 
     child._on_message = welcome
     child._on_channel_message(cast(Message, {"kind": "hello"}), [])
 
     speaker = kid(101.0)
 
-    assert silent_after_beat([child], speaker, 102.0) == []
-    speaker.beat_at = 110.0
-    assert silent_after_beat([child], speaker, 111.0) == [child]
+    assert find_hung_children([child], speaker, 102.0) == []
+    speaker.heartbeat_at = 110.0
+    assert find_hung_children([child], speaker, 111.0) == [child]
 
 
 async def test_child_that_cannot_be_monitored_is_not_left_running(
@@ -101,17 +104,17 @@ async def test_child_that_cannot_be_monitored_is_not_left_running(
     def none_left(_: int) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("lb.supervisor.children.process_descriptor", none_left)
+    monkeypatch.setattr("lb.supervisor.children.open_pidfd", none_left)
     with pytest.raises(OSError, match="Too many open files"):
         Child("worker 0", [], lambda *_: None, lambda _: None, start)
-    assert started[0].pid not in RUNNING
+    assert started[0].pid not in RUNNING_PIDS
     with started[0] as process:
         assert process.wait(20) == -signal.SIGKILL
 
 
 def test_permission_error_names_the_executable() -> None:
-    refused = no_first_process(PermissionError(errno.EACCES, "Permission denied"))
-    full = no_first_process(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
+    refused = first_spawn_error(PermissionError(errno.EACCES, "Permission denied"))
+    full = first_spawn_error(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
 
     assert refused.message == "cannot start a process: Permission denied"
     assert sys.executable in refused.hint
@@ -126,7 +129,11 @@ metadata.distributions = lambda: print("looks") or ()
 import lb.config.schema
 """
     said = subprocess.run(
-        [sys.executable, "-c", text], env=environment(), capture_output=True, text=True, check=True
+        [sys.executable, "-c", text],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        check=True,
     )
 
     assert said.stdout == ""

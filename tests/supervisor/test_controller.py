@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from lb.ipc.child import EXIT_DISK_FAILED
-from lb.supervisor.controller import Control
+from lb.supervisor.controller import ControllerManager
 from lb.supervisor.state import Phase
 
 
@@ -22,19 +22,19 @@ async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[st
     supervisor = SimpleNamespace(reloading=lambda: None, reloaded=told.append)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
     instance = SimpleNamespace(phase=phase, controller=None, control_elsewhere=False, loop=loop)
-    control = Control(*cast(Any, (instance, None, supervisor)))
+    control = ControllerManager(*cast(Any, (instance, None, supervisor)))
     end = "exited with status 1"
     child: Any = SimpleNamespace(
         name="the controller", pid=1, status=1, started=0.0, end_in_words=lambda: end
     )
 
-    control._reloading(child, {}, [])
-    control._ended(child)
-    control._ended(child)
+    control._on_reload_start(child, {}, [])
+    control._on_exit(child)
+    control._on_exit(child)
 
     assert told == said
 
-    control._reloaded(child, {"error": ""}, [])
+    control._on_reload_end(child, {"error": ""}, [])
     assert told[len(said) :] == ([""] if phase is Phase.SERVING else []), "who stops is not ready"
 
 
@@ -45,16 +45,16 @@ async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
     instance = SimpleNamespace(
         phase=Phase.SERVING, controller=None, control_elsewhere=False, loop=loop
     )
-    control = Control(*cast(Any, (instance, None, supervisor)))
+    control = ControllerManager(*cast(Any, (instance, None, supervisor)))
     status = EXIT_DISK_FAILED
     child: Any = SimpleNamespace(
         name="the controller", pid=1, status=status, started=0.0, end_in_words=lambda: "failed"
     )
     supervisor.reloaded = lambda _: None
 
-    control._ended(child)
+    control._on_exit(child)
     assert control.disk_failed
-    control._up(child, {"in_doubt": True}, [])
+    control._on_ready(child, {"in_doubt": True}, [])
     assert control.disk_failed
-    control._up(child, {"in_doubt": False}, [])
+    control._on_ready(child, {"in_doubt": False}, [])
     assert not control.disk_failed

@@ -13,7 +13,12 @@ from lb.supervisor.state import Phase
 
 @pytest.mark.parametrize(
     ("phase", "ended"),
-    [(Phase.SERVING, True), (Phase.GRACE, True), (Phase.DRAINING, True), (Phase.TAKING, False)],
+    [
+        (Phase.SERVING, True),
+        (Phase.GRACE, True),
+        (Phase.DRAINING, True),
+        (Phase.TAKING_OVER, False),
+    ],
 )
 def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
     killed = list[str]()
@@ -26,6 +31,6 @@ def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
     loop = SimpleNamespace(time=lambda: 200.0)
     instance = SimpleNamespace(phase=phase, loop=loop, children=lambda: [hangs, speaks])
     supervisor: Any = SimpleNamespace(_instance=instance)
-    Supervisor.on_beat(supervisor, speaks, {"asked": False})
+    Supervisor.on_heartbeat(supervisor, speaks, {"asked": False})
 
     assert killed == ["hangs"] * ended

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from e2e.harness import until
-from lb.supervisor.reaper import take_orphans
+from lb.supervisor.reaper import reap_orphans
 
 
 def is_zombie(pid: int) -> bool:
@@ -23,11 +23,11 @@ def test_orphans_are_reaped_but_own_children_are_not() -> None:
     ours = subprocess.Popen([sys.executable, "-c", "raise SystemExit(7)"])
     until(lambda: is_zombie(ours.pid), "its end")
     loop = asyncio.new_event_loop()
-    take_orphans(loop, {ours.pid})
+    reap_orphans(loop, {ours.pid})
     assert ours.wait() == 7
 
     pid = os.posix_spawn(sys.executable, [sys.executable, "-c", ""], {})
     until(lambda: is_zombie(pid), "its end")
-    take_orphans(loop, set())
+    reap_orphans(loop, set())
     loop.close()
     assert not os.path.exists(f"/proc/{pid}")

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from lb.supervisor.shutdown import DRAIN_MARGIN, LOOK_AGAIN, Stopping
+from lb.supervisor.shutdown import DRAIN_MARGIN, POLL_INTERVAL_S, Shutdown
 from lb.supervisor.state import Phase
 
 
@@ -25,7 +25,7 @@ class Loop:
     def call_later(self, seconds: float, act: Callable[[], None]) -> None:
         self._due.append((self.now + seconds, act))
 
-    def go_on(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         until = self.now + seconds
         while due := [each for each in self._due if each[0] <= until]:
             each = min(due, key=lambda each: each[0])
@@ -35,7 +35,7 @@ class Loop:
         self.now = until
 
 
-def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Stopping]:
+def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Shutdown]:
     """Return an instance shortly after an upgrade, and the object that stops it."""
     instance: Any = SimpleNamespace(
         loop=loop,
@@ -53,7 +53,7 @@ def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Stopping]
     )
     supervisor = SimpleNamespace(stop_begins=told.append)
     workers = SimpleNamespace(drain=lambda: None)
-    return instance, Stopping(*cast(Any, (instance, workers, supervisor)))
+    return instance, Shutdown(*cast(Any, (instance, workers, supervisor)))
 
 
 @pytest.mark.parametrize("who", ["managed", "stays", ""])
@@ -62,12 +62,12 @@ def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> 
     loop, told = Loop(), list[float]()
     instance, stopping = stopping_of(loop, told, who)
     stopping.stop(None)
-    loop.go_on(10.0)
+    loop.advance(10.0)
     assert instance.phase is (Phase.GRACE if who else Phase.DRAINING)
     assert told[0] > (50.0 if who else 30.0), "systemd is notified of the timeout"
 
     instance.predecessor_until = None  # The predecessor's clients have left.
-    loop.go_on(1.0)
+    loop.advance(1.0)
     assert instance.phase is Phase.DRAINING
 
 
@@ -75,7 +75,7 @@ def test_explicit_stop_timeout_also_applies_to_the_predecessor() -> None:
     loop, told = Loop(), list[float]()
     instance, stopping = stopping_of(loop, told, "managed")
     stopping.stop(1.0)
-    loop.go_on(1.0 + DRAIN_MARGIN + 2 * LOOK_AGAIN)
+    loop.advance(1.0 + DRAIN_MARGIN + 2 * POLL_INTERVAL_S)
 
     assert instance.phase is Phase.DRAINING
     assert told[0] < 20.0

@@ -11,7 +11,13 @@ import pytest
 
 from e2e.harness import PATIENCE, free_ports
 from lb.errors import StartError
-from lb.supervisor.sockets import OWN_MODE, Held, SocketAddress, Sockets, parse
+from lb.supervisor.sockets import (
+    CONTROLLER_MODE,
+    BoundAddress,
+    ListenSockets,
+    SocketAddress,
+    parse_listen_address,
+)
 
 
 def free_port() -> int:
@@ -19,8 +25,8 @@ def free_port() -> int:
     return port
 
 
-def bound(sockets: Sockets, *addresses: str, **how: Any) -> list[str]:
-    return asyncio.run(sockets.ensure(addresses, **how))
+def bound(sockets: ListenSockets, *addresses: str, **how: Any) -> list[str]:
+    return asyncio.run(sockets.ensure_bound(addresses, **how))
 
 
 @pytest.mark.parametrize(
@@ -32,20 +38,20 @@ def bound(sockets: Sockets, *addresses: str, **how: Any) -> list[str]:
     ],
 )
 def test_listen_address_is_parsed(address: str, place: SocketAddress) -> None:
-    assert parse(address) == place
+    assert parse_listen_address(address) == place
 
 
 @pytest.mark.parametrize("address", ["80", "a:b", "localhost:80", "127.0.0.1:", "x:", ":²"])
 def test_invalid_listen_address_is_refused(address: str) -> None:
     with pytest.raises(StartError, match="not a valid listen address"):
-        parse(address)
+        parse_listen_address(address)
 
 
 def test_each_slot_has_a_queue_of_its_own() -> None:
     address = f"127.0.0.1:{free_port()}"
-    sockets = Sockets(slots=3)
+    sockets = ListenSockets(slots=3)
     assert bound(sockets, address) == [address]
-    assert len({sockets.held[address].of(slot).fileno() for slot in range(3)}) == 3
+    assert len({sockets.bound[address].for_slot(slot).fileno() for slot in range(3)}) == 3
     # The address is already held, so it is not probed or bound again.
     assert bound(sockets, address) == []
     sockets.close()
@@ -55,31 +61,31 @@ def test_extra_queues_get_no_connections_before_their_workers_start() -> None:
     """The new workers may never start, and connections queued for them would be refused."""
     port = free_port()
     address = f"127.0.0.1:{port}"
-    first, second = Sockets(), Sockets(slots=8)
+    first, second = ListenSockets(), ListenSockets(slots=8)
     bound(first, address)
-    second.adopt(address, Held([first.held[address].of(0).dup()]))
+    second.adopt(address, BoundAddress([first.bound[address].for_slot(0).dup()]))
     for _ in range(20):
         with socket.create_connection(("127.0.0.1", port), PATIENCE):
-            first.held[address].of(0).accept()[0].close()
+            first.bound[address].for_slot(0).accept()[0].close()
     first.close()
     second.close()
 
 
 def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
     port = free_port()
-    sockets = Sockets()
+    sockets = ListenSockets()
     bound(sockets, f":{port}")
     hosts = ["127.0.0.1"] + ["::1"] * socket.has_dualstack_ipv6()
     for host in hosts:
         with socket.create_connection((host, port), PATIENCE):
-            sockets.held[f":{port}"].of(0).accept()[0].close()
+            sockets.bound[f":{port}"].for_slot(0).accept()[0].close()
     sockets.close()
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is off here")
 def test_ipv6_address_is_bound() -> None:
     port = free_port()
-    sockets = Sockets(slots=2)
+    sockets = ListenSockets(slots=2)
     bound(sockets, f"[::1]:{port}")
     with socket.create_connection(("::1", port), PATIENCE):
         pass
@@ -88,14 +94,14 @@ def test_ipv6_address_is_bound() -> None:
 
 def test_a_port_that_another_daemon_would_share_is_refused() -> None:
     address = f"127.0.0.1:{free_port()}"
-    first, second = Sockets(slots=2), Sockets(slots=2)
+    first, second = ListenSockets(slots=2), ListenSockets(slots=2)
     bound(first, address)
     other = f"127.0.0.1:{free_port()}"
     with pytest.raises(StartError, match=f"cannot listen on {address}: another program") as told:
         bound(second, other, address, patience=0.2)
     assert told.value.exit_status == 7
     assert "ss -tanp" in told.value.hint
-    assert second.held == {}  # All or nothing.
+    assert second.bound == {}  # All or nothing.
     first.close()
 
 
@@ -103,15 +109,15 @@ def test_a_port_that_another_daemon_would_share_is_refused() -> None:
 def test_listener_switches_to_and_from_a_wildcard_address_in_place(order: tuple[str, str]) -> None:
     port = free_port()
     before, after = (address.format(port) for address in order)
-    sockets = Sockets(slots=2)
+    sockets = ListenSockets(slots=2)
     bound(sockets, before)
 
     assert bound(sockets, after) == [after]
 
-    sockets.forget([before])
+    sockets.close_addresses([before])
     socket.create_connection(("127.0.0.1", port), 10).close()
     with pytest.raises(StartError, match="another program is using that port"):
-        bound(Sockets(), after, patience=0.0)
+        bound(ListenSockets(), after, patience=0.0)
     sockets.close()
 
 
@@ -123,48 +129,48 @@ def test_port_conflict_hint_includes_established_connections() -> None:
     ):
         port = client.getsockname()[1]
         with pytest.raises(StartError, match="another program is using that port") as told:
-            bound(Sockets(), f"127.0.0.1:{port}", patience=0)
+            bound(ListenSockets(), f"127.0.0.1:{port}", patience=0)
     assert f"`ss -tanp 'sport = :{port}'`" in told.value.hint
 
 
 async def test_a_predecessor_that_is_just_ending_is_waited_for() -> None:
     address = f"127.0.0.1:{free_port()}"
-    first, second = Sockets(), Sockets()
-    await first.ensure([address])
+    first, second = ListenSockets(), ListenSockets()
+    await first.ensure_bound([address])
     asyncio.get_running_loop().call_later(0.15, first.close)
-    await second.ensure([address])
+    await second.ensure_bound([address])
     second.close()
 
 
 def test_time_wait_connections_do_not_prevent_binding() -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
-    first = Sockets()
+    first = ListenSockets()
     bound(first, address)
     with socket.create_connection(("127.0.0.1", port), PATIENCE) as client:
-        server, _ = first.held[address].of(0).accept()
+        server, _ = first.bound[address].for_slot(0).accept()
         server.close()  # The side that closes first, here the server, enters TIME_WAIT.
         assert client.recv(1) == b""
     first.close()
-    second = Sockets()
+    second = ListenSockets()
     bound(second, address, patience=0)
     second.close()
 
 
 def test_unix_socket_has_one_queue_and_its_file_is_removed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "app.sock"
-    sockets = Sockets(slots=2)
+    sockets = ListenSockets(slots=2)
     bound(sockets, f"unix:{path}")
-    held = sockets.held[f"unix:{path}"]
-    assert held.of(0) is held.of(1)
+    held = sockets.bound[f"unix:{path}"]
+    assert held.for_slot(0) is held.for_slot(1)
     sockets.close()
     assert not path.exists()
 
 
 def test_admin_socket_is_restricted_to_owner_and_group(tmp_path: Path) -> None:
-    sockets = Sockets()
+    sockets = ListenSockets()
     bound(sockets, f"unix:{tmp_path}/admin.sock", own=True)
-    assert os.stat(tmp_path / "admin.sock").st_mode & 0o777 == OWN_MODE
+    assert os.stat(tmp_path / "admin.sock").st_mode & 0o777 == CONTROLLER_MODE
     assert sockets.listeners() == []
     sockets.close()
 
@@ -173,7 +179,7 @@ def test_a_stale_socket_file_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "app.sock"
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(path))
-    sockets = Sockets()
+    sockets = ListenSockets()
     bound(sockets, f"unix:{path}")
     sockets.close()
 
@@ -190,7 +196,7 @@ def plain_file(path: Path) -> Callable[[], None]:
     return path.unlink
 
 
-def no_folder(path: Path) -> Callable[[], None]:
+def without_directory(path: Path) -> Callable[[], None]:
     path.parent.rmdir()
     return path.parent.mkdir
 
@@ -200,7 +206,7 @@ def no_folder(path: Path) -> Callable[[], None]:
     [
         (occupied, "another program is listening on that socket"),
         (plain_file, "not a socket"),
-        (no_folder, "the socket's directory does not exist"),
+        (without_directory, "the socket's directory does not exist"),
     ],
 )
 def test_unix_socket_bind_error_names_the_cause(
@@ -210,12 +216,12 @@ def test_unix_socket_bind_error_names_the_cause(
     path.parent.mkdir()
     undo = obstacle(path)
     with pytest.raises(StartError, match=told):
-        bound(Sockets(), f"unix:{path}", patience=0)
+        bound(ListenSockets(), f"unix:{path}", patience=0)
     undo()
 
 
 def test_non_local_address_is_reported() -> None:
     for address, version in (("192.0.2.1:8080", 4), ("[2001:db8::1]:8080", 6)):
         with pytest.raises(StartError, match="does not have that address") as told:
-            bound(Sockets(), address, patience=0)
+            bound(ListenSockets(), address, patience=0)
         assert f"net.ipv{version}.ip_nonlocal_bind=1" in told.value.hint

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.supervisor.systemd import is_watched
+from lb.supervisor.systemd import is_under_process_manager
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_manager_is_detected_from_the_environment(
     environ: dict[str, str], watched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getppid", os.getpid)  # Replace the test runner's real parent.
-    assert is_watched(environ) == watched
+    assert is_under_process_manager(environ) == watched
 
 
 @pytest.mark.parametrize(

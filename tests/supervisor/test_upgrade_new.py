@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 
-from lb.ipc.channel import close_all, make_channel
+from lb.ipc.channel import close_fds, make_channel
 from lb.supervisor.state import Phase
-from lb.supervisor.upgrade_new import SAME_SIGNAL, TakingOver
+from lb.supervisor.upgrade_new import DUPLICATE_STOP_S, Takeover
 
 
 class Loop:
@@ -33,19 +33,19 @@ class Loop:
 
 
 @pytest.mark.parametrize(
-    ("after", "done"), [(SAME_SIGNAL / 2, []), (SAME_SIGNAL * 2, ["stop now"])]
+    ("after", "done"), [(DUPLICATE_STOP_S / 2, []), (DUPLICATE_STOP_S * 2, ["stop now"])]
 )
 def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str]) -> None:
     loop, said = Loop(), list[str]()
-    instance = SimpleNamespace(loop=loop, phase=Phase.TAKING, sockets=SimpleNamespace())
+    instance = SimpleNamespace(loop=loop, phase=Phase.TAKING_OVER, sockets=SimpleNamespace())
     instance.predecessor_until = None
     stopping = SimpleNamespace(stop_now=lambda: said.append("stop now"))
     upgrading = SimpleNamespace(done=False)
     old, new = make_channel()
     with closing(old):
         parts = (instance, None, None, stopping, upgrading)
-        taking = TakingOver(new.detach(), *cast(Any, parts))
-        assert not taking.is_same_stop(passed_on=False)
+        taking = Takeover(new.detach(), *cast(Any, parts))
+        assert not taking.is_duplicate_stop(forwarded=False)
         instance.phase = Phase.DRAINING  # In-flight requests are finishing.
         loop.now += after
         old.send(b'{"kind":"stop"}')
@@ -56,7 +56,9 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
 
 def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     left = list[int]()
-    instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING, sockets=SimpleNamespace(slots=4))
+    instance = SimpleNamespace(
+        loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4)
+    )
     instance.slots, instance.predecessor_until = [None] * 4, None
     stopping = SimpleNamespace(leave=left.append)
     control = SimpleNamespace(hand_over=lambda *_: None)
@@ -64,11 +66,11 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     with closing(old):
         upgrading = SimpleNamespace(done=False)
         parts = (instance, None, control, stopping, upgrading)
-        taking = TakingOver(new.detach(), *cast(Any, parts))
+        taking = Takeover(new.detach(), *cast(Any, parts))
         send_fds(old, [b'{"kind":"metrics","state":"current"}'], [old.fileno()] * 2)
         old.send(b'{"kind":"abort"}')
         instance.loop.readable()
         instance.phase = Phase.DRAINING
-        close_all(taking._current)
+        close_fds(taking._current)
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
     assert left == [2]

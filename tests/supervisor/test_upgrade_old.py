@@ -14,7 +14,7 @@ import pytest
 
 from lb.ipc.channel import Message
 from lb.supervisor.children import Child, Process
-from lb.supervisor.upgrade_old import Step, Upgrading
+from lb.supervisor.upgrade_old import Upgrader, UpgradeStep
 
 # A drained process that hands over its already exited successor, and exits once that is seen.
 BETWEEN = """\
@@ -57,8 +57,8 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
     async def work() -> int:
         ended = asyncio.get_running_loop().create_future()
         instance = SimpleNamespace(stays=True, finish=ended.set_result)
-        upgrading = Upgrading(*cast(Any, (instance, None, None, None)))
-        upgrading._step = Step.DONE
+        upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrading._step = UpgradeStep.DONE
 
         def hear(child: Child, message: Message, fds: list[int]) -> None:
             upgrading._on_message(child, message, fds)
@@ -67,20 +67,22 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
                 # Simulate noticing the exit late.
                 os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
 
-        between = Child("the new supervisor", [], hear, upgrading._ended, start)
+        between = Child("the new supervisor", [], hear, upgrading._on_child_exit, start)
         upgrading._successor = between
         deadline = time.monotonic() + 60.0
-        while upgrading._successor is between or upgrading._leaving:
+        while upgrading._successor is between or upgrading._old_successor:
             assert time.monotonic() < deadline
             await asyncio.sleep(0.01)
-        upgrading.pass_on("quit")
+        upgrading.forward_signal("quit")
         return cast(int, await asyncio.wait_for(ended, 60.0))
 
     assert asyncio.run(work()) == 7
 
 
-@pytest.mark.parametrize(("step", "drains"), [(Step.STARTING, True), (Step.WAITING, False)])
-def test_hung_new_process_does_not_block_later_upgrades(step: Step, drains: bool) -> None:
+@pytest.mark.parametrize(
+    ("step", "drains"), [(UpgradeStep.STARTING, True), (UpgradeStep.WAITING, False)]
+)
+def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drains: bool) -> None:
     """No other upgrade starts until it exits. Its workers get time to drain first."""
     later, killed = list[Any](), list[str]()
     loop = SimpleNamespace(call_later=lambda *words: later.append(words))
@@ -88,7 +90,7 @@ def test_hung_new_process_does_not_block_later_upgrades(step: Step, drains: bool
     program = SimpleNamespace(channel=channel, kill=lambda: killed.append("it"))
     about = {"loop": loop, "drain": 30.0, "upgrade": None, "controller": None}
     instance = SimpleNamespace(program=program, **about)
-    upgrading = Upgrading(*cast(Any, (instance, None, None, SimpleNamespace(status=len))))
+    upgrading = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(status=len))))
     upgrading._step = step
     upgrading._fail("the new workers did not start serving")
 
@@ -103,16 +105,16 @@ async def test_trial_run_without_output_fails_the_upgrade(
 ) -> None:
     """Its exit status may be lost, and would then be read as success."""
     done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
-    monkeypatch.setattr("lb.supervisor.upgrade_old._run", lambda _: done)
+    monkeypatch.setattr("lb.supervisor.upgrade_old._run_subprocess", lambda _: done)
     said = list[str]()
     instance = SimpleNamespace(config_path="", program=None, upgrade=None, controller=None)
     service = SimpleNamespace(status=said.append)
-    upgrading = Upgrading(*cast(Any, (instance, None, None, service)))
-    upgrading._step = Step.TRYING
-    await upgrading._try()
+    upgrading = Upgrader(*cast(Any, (instance, None, None, service)))
+    upgrading._step = UpgradeStep.PREFLIGHT
+    await upgrading._run_preflight()
 
     assert "ImportError: no" in said[0]
-    assert upgrading._step is Step.NONE
+    assert upgrading._step is UpgradeStep.NONE
 
 
 @pytest.mark.parametrize("words", [[], ["reaped"]])
@@ -125,10 +127,10 @@ def test_newest_exit_status_is_known_before_its_predecessor_exits(
     async def work() -> int:
         ended = asyncio.get_running_loop().create_future()
         instance = SimpleNamespace(stays=True, finish=ended.set_result)
-        upgrading = Upgrading(*cast(Any, (instance, None, None, None)))
-        upgrading._step = Step.DONE
+        upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrading._step = UpgradeStep.DONE
         upgrading._successor = Child(
-            "the new supervisor", [], upgrading._on_message, upgrading._ended, start
+            "the new supervisor", [], upgrading._on_message, upgrading._on_child_exit, start
         )
         async with asyncio.timeout(60):
             return cast(int, await ended)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from lb.supervisor.workers import Workers
+from lb.supervisor.workers import WorkerManager
 
 
 def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
@@ -21,6 +21,6 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
     instance = SimpleNamespace(slots=slots, sockets=sockets, workers=lambda: [worker])
     supervisor = SimpleNamespace(tell_workers=lambda: None)
 
-    Workers(cast(Any, instance), cast(Any, supervisor)).close_queues(range(1, 2))
+    WorkerManager(cast(Any, instance), cast(Any, supervisor)).close_accept_queues(range(1, 2))
 
     assert told == ["sockets", "forget"]  # It opens the queue and then drains it.

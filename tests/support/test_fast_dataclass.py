@@ -1,4 +1,6 @@
-"""`lb.support.fast_dataclass` behaves like `dataclasses`, except in how it enforces immutability."""
+"""
+`lb.support.fast_dataclass` behaves like `dataclasses`, except in how it enforces immutability.
+"""
 
 from __future__ import annotations
 

@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from lb.support import gc_control as collector
-from lb.support.gc_control import YOUNG_OBJECTS, no_collections, young_only
+from lb.support import gc_control
+from lb.support.gc_control import YOUNG_OBJECTS, gc_paused, gc_young_only
 
 
 @pytest.fixture
@@ -32,8 +32,8 @@ def work() -> list[list[int]]:
 
 def test_only_the_young_generation_is_collected(seen: list[int]) -> None:
     usual = gc.get_threshold()
-    with young_only():
-        with young_only():
+    with gc_young_only():
+        with gc_young_only():
             work()
         assert set(seen) == {0}
         work()
@@ -45,18 +45,18 @@ def test_continuously_overlapping_blocks_still_collect_garbage(
     seen: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many watchers of thousands of backends cause such overlaps, and each probe leaves garbage."""
-    monkeypatch.setattr(collector, "LOOKS_MAX", 20)
+    monkeypatch.setattr(gc_control, "YOUNG_COLLECTIONS_MAX", 20)
     with ExitStack() as last:
-        last.enter_context(young_only())
+        last.enter_context(gc_young_only())
         for _ in range(3):
             work()
             with last.pop_all():
-                last.enter_context(young_only())
+                last.enter_context(gc_young_only())
     assert seen.count(1) == 3
 
 
 def test_collection_is_disabled_until_the_last_block_exits(seen: list[int]) -> None:
-    first, second = no_collections(), no_collections()
+    first, second = gc_paused(), gc_paused()
     with first:
         second.__enter__()
         work()

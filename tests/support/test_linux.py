@@ -25,9 +25,9 @@ def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.usefixtures("python")
 def test_sealed_memory_cannot_be_resized() -> None:
-    with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
+    with open(linux.create_memfd("mine"), "r+b", buffering=0) as file:
         file.write(b"12345678")
-        linux.seal(file.fileno())
+        linux.seal_memfd(file.fileno())
         with mmap.mmap(file.fileno(), 0) as shared:
             shared[0:1] = b"0"
 
@@ -40,8 +40,8 @@ def test_sealed_memory_cannot_be_resized() -> None:
 
 @pytest.mark.usefixtures("python")
 def test_sealed_memory_cannot_be_modified() -> None:
-    with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
-        linux.seal(file.fileno(), content=True)
+    with open(linux.create_memfd("mine"), "r+b", buffering=0) as file:
+        linux.seal_memfd(file.fileno(), content=True)
 
         with pytest.raises(PermissionError):
             file.write(b"1")
@@ -68,20 +68,20 @@ def test_core_count_is_limited_by_the_cpu_quota(
     own = tmp_path / "own"
     own.write_text("5:cpuset:/x\n4:cpu,cpuacct:/old\n1:name=systemd:/x\n0::/pods/lb\n")
     for name, quota in quotas.items():
-        folder = tmp_path / "groups" / name
-        folder.mkdir(parents=True, exist_ok=True)
+        directory = tmp_path / "groups" / name
+        directory.mkdir(parents=True, exist_ok=True)
         if name.startswith("cpu"):
-            (folder / "cpu.cfs_quota_us").write_text(f"{quota}\n")
-            (folder / "cpu.cfs_period_us").write_text("100000\n")
+            (directory / "cpu.cfs_quota_us").write_text(f"{quota}\n")
+            (directory / "cpu.cfs_period_us").write_text("100000\n")
         else:
-            (folder / "cpu.max").write_text(quota)
-    assert linux.cores(tmp_path / "groups", own) == workers
+            (directory / "cpu.max").write_text(quota)
+    assert linux.available_cpus(tmp_path / "groups", own) == workers
 
 
 @pytest.mark.usefixtures("python")
 def test_process_exit_can_be_awaited() -> None:
     process = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
-    with process, open(linux.process_descriptor(process.pid)) as watched:
+    with process, open(linux.open_pidfd(process.pid)) as watched:
         assert select.select([watched], [], [], 0) == ([], [], [])
         process.kill()
         assert select.select([watched], [], [], 60)[0]
@@ -90,7 +90,7 @@ def test_process_exit_can_be_awaited() -> None:
 @pytest.mark.usefixtures("python")
 def test_failed_system_call_raises_an_error() -> None:
     with pytest.raises(OSError, match="Invalid argument"):
-        linux.process_descriptor(-1)
+        linux.open_pidfd(-1)
 
 
 def test_freed_memory_is_reused() -> None:
@@ -124,7 +124,7 @@ def test_process_exit_is_detected_when_a_filter_blocks_the_system_call(
 
     monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
-    end = linux.process_descriptor(child.pid)
+    end = linux.open_pidfd(child.pid)
     try:
         assert select.select([end], [], [], 0) == ([], [], [])
         child.communicate(b"\n")
@@ -154,4 +154,4 @@ def test_local_errors_are_not_blamed_on_the_backend(
 
     monkeypatch.setattr(socket, "socket", Datagrams)
 
-    assert linux.is_own_lack(OSError(number, os.strerror(number)), "127.0.0.1") is ours
+    assert linux.is_local_exhaustion(OSError(number, os.strerror(number)), "127.0.0.1") is ours

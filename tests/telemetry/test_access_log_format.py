@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lb.errors import OperatorError
 from lb.model import AccessLog as Settings
 from lb.telemetry.access_log_format import JSON_FIELDS, check_format, make_format
-from lb.telemetry.fast_json_log import FRAGMENTS_MAX, QuickLines
+from lb.telemetry.fast_json_log import FRAGMENTS_MAX, FastJsonFormatter
 from telemetry.records import record
 
 
@@ -205,7 +205,7 @@ def test_good_formats_pass() -> None:
 
 def test_only_formats_that_log_headers_need_the_headers() -> None:
     wants = {
-        text: make_format(Settings(format=text), "a", 1).wants_head
+        text: make_format(Settings(format=text), "a", 1).needs_headers
         for text in ("json", "combined", "{client}", "{user_agent}", "{header:x}")
     }
     assert wants == {
@@ -280,9 +280,9 @@ def test_hostile_headers_are_escaped_in_a_template() -> None:
 
 
 def test_fragment_caches_are_bounded() -> None:
-    made = QuickLines("a", 1, hides_query=False)
+    made = FastJsonFormatter("a", 1, redact_query=False)
     batch = 1024
     for start in range(0, FRAGMENTS_MAX + 2 * batch, batch):
         made.lines([record(backend_key=str(start + at)) for at in range(batch)])
-    assert len(made._places) <= FRAGMENTS_MAX + batch
+    assert len(made._fragments) <= FRAGMENTS_MAX + batch
     assert len(made._last) <= FRAGMENTS_MAX + batch

@@ -16,7 +16,7 @@ import pytest
 
 from lb.errors import OperatorError
 from lb.telemetry import daemon_log, line_writer
-from lb.telemetry.daemon_log import DaemonLog, Lines
+from lb.telemetry.daemon_log import DaemonLog, MultiLineMessage
 
 log = logging.getLogger("lb.test")
 
@@ -28,7 +28,7 @@ def started(tmp_path: Path) -> Iterator[Path]:
     level = root.level
     handler = daemon_log.start("worker 1")
     path = tmp_path / "daemon.log"
-    daemon_log.adopt({"level": "info", "output": str(path), "format": "text"})
+    daemon_log.apply_settings({"level": "info", "output": str(path), "format": "text"})
     yield path
     root.removeHandler(handler)
     handler.close()
@@ -40,7 +40,7 @@ def record(message: str, *values: object) -> logging.LogRecord:
 
 
 def as_json(path: Path) -> None:
-    daemon_log.adopt({"level": "info", "output": str(path), "format": "json"})
+    daemon_log.apply_settings({"level": "info", "output": str(path), "format": "json"})
 
 
 def test_text_format(started: Path) -> None:
@@ -64,7 +64,7 @@ def test_json_format(started: Path) -> None:
 
 
 def test_multi_line_record_is_logged_as_separate_lines(started: Path) -> None:
-    lines = Lines([("first", {"revision": 7}), ("second\nforged", {"revision": 8})])
+    lines = MultiLineMessage([("first", {"revision": 7}), ("second\nforged", {"revision": 8})])
     log.info(lines)
     words = [line.partition(": ")[2] for line in started.read_text().splitlines()]
     assert words == ["first", "second\\nforged"]
@@ -80,9 +80,9 @@ def test_multi_line_record_is_logged_as_separate_lines(started: Path) -> None:
 
 
 def test_the_level_follows_the_configuration(started: Path) -> None:
-    daemon_log.adopt({"level": "debug", "output": str(started), "format": "text"})
+    daemon_log.apply_settings({"level": "debug", "output": str(started), "format": "text"})
     log.debug("now shown")
-    daemon_log.adopt({"level": "error", "output": str(started), "format": "text"})
+    daemon_log.apply_settings({"level": "error", "output": str(started), "format": "text"})
     log.warning("not shown")
     assert [line.split(": ")[1] for line in started.read_text().splitlines()] == ["now shown"]
 
@@ -123,7 +123,7 @@ def test_a_traceback_in_json_is_a_field(started: Path) -> None:
 )
 @pytest.mark.parametrize("style", ["text", "json"])
 def test_message_cannot_forge_a_line(started: Path, text: str, shown: str, style: str) -> None:
-    daemon_log.adopt({"level": "info", "output": str(started), "format": style})
+    daemon_log.apply_settings({"level": "info", "output": str(started), "format": style})
     (handler,) = (each for each in logging.getLogger().handlers if isinstance(each, DaemonLog))
     # pytest-xdist cannot transfer text that is invalid in UTF-8.
     handler.handle(record("%s", text))
@@ -149,7 +149,7 @@ def test_reopen_after_a_rotation(started: Path) -> None:
 
 def test_open_failure_is_logged_to_the_previous_output(started: Path) -> None:
     nowhere = str(started.parent / "no" / "such.log")
-    daemon_log.adopt({"level": "info", "output": nowhere, "format": "text"})
+    daemon_log.apply_settings({"level": "info", "output": nowhere, "format": "text"})
     log.info("still here")
     first, second = started.read_text().splitlines()
     assert f"log {nowhere}: No such file or directory; still logging to {started}" in first
@@ -158,9 +158,9 @@ def test_open_failure_is_logged_to_the_previous_output(started: Path) -> None:
 
 def test_invalid_settings_are_refused(started: Path) -> None:
     with pytest.raises(OperatorError, match=r'log\.level: "loud"'):
-        daemon_log.adopt({"level": "loud", "output": "stderr", "format": "text"})
+        daemon_log.apply_settings({"level": "loud", "output": "stderr", "format": "text"})
     with pytest.raises(OperatorError, match=r'log\.format: "xml"'):
-        daemon_log.adopt({"level": "info", "output": str(started), "format": "xml"})
+        daemon_log.apply_settings({"level": "info", "output": str(started), "format": "xml"})
 
 
 def test_starting_twice_leaves_one_handler(started: Path) -> None:
@@ -175,7 +175,7 @@ def test_starting_twice_leaves_one_handler(started: Path) -> None:
 def test_stalled_reader_drops_lines_without_blocking_and_gets_a_notice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(line_writer, "QUEUE_PIECES_MAX", 4)
+    monkeypatch.setattr(line_writer, "QUEUE_CHUNKS_MAX", 4)
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)

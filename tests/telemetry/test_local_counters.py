@@ -9,8 +9,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.telemetry.local_counters import Slots, Tally
-from lb.telemetry.metrics import BOUNDS, SUM, Meters, create_memory
+from lb.telemetry.local_counters import LocalCounters, SlotCache
+from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter, create_memory
 
 SECONDS = st.sampled_from(BOUNDS) | st.floats(0.0, 20.0)
 ANSWER = st.tuples(st.integers(2, 4), SECONDS)
@@ -21,18 +21,18 @@ def test_each_response_is_counted_once_by_status_class_and_duration(
     ticks: list[list[tuple[int, float]]],
 ) -> None:
     memory = create_memory()
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     os.close(memory)
     labels = {"upstream": "app", "backend": "a"}
-    slots = Slots[int](
+    slots = SlotCache[int](
         lambda kind: meters.counter("lb_backend_requests_total", **labels, code=f"{kind}xx")
     )
     base = meters.histogram("lb_backend_first_byte_seconds", **labels)
-    tally = Tally(meters, slots, base)
+    tally = LocalCounters(meters, slots, base)
     for answers in ticks:
         for kind, seconds in answers:
             tally.add(kind, seconds)
-        meters.show()
+        meters.flush()
     kinds = Counter(kind for answers in ticks for kind, _ in answers)
     times = Counter(bisect_left(BOUNDS, seconds) for answers in ticks for _, seconds in answers)
     assert {kind: meters.view[slots[kind]] for kind in (2, 3, 4)} == {

@@ -19,13 +19,20 @@ from prometheus_client.openmetrics.parser import (
 )
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
-from lb.errors import OurError
-from lb.proxy.route_context import RouteStats
-from lb.support.linux import memory_file
+from lb.errors import InternalError
+from lb.proxy.route_context import RouteContext
+from lb.support.linux import create_memfd
 from lb.telemetry import metrics
-from lb.telemetry.exposition import OPENMETRICS, exposition, family, standard_metrics
+from lb.telemetry.exposition import OPENMETRICS, make_family, render_metrics, standard_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label
-from lb.telemetry.metrics import BOUNDS, SUM, Histogram, Meters, Reading, create_memory
+from lb.telemetry.metrics import (
+    BOUNDS,
+    SUM,
+    Histogram,
+    MetricsSnapshot,
+    MetricsWriter,
+    create_memory,
+)
 
 REQUESTS = {
     "listener": "web",
@@ -53,7 +60,9 @@ def parsed_as(content_type: str, body: bytes) -> dict[str, Metric]:
     return {metric.name: metric for metric in families_in(content_type, body)}
 
 
-def backend_slot(meters: Meters, backend: str, code: str = "2xx", upstream: str = "app") -> int:
+def backend_slot(
+    meters: MetricsWriter, backend: str, code: str = "2xx", upstream: str = "app"
+) -> int:
     labels = {"upstream": upstream, "backend": backend}
     return meters.counter("lb_backend_requests_total", **labels, code=code)
 
@@ -66,7 +75,7 @@ def backend_slot(meters: Meters, backend: str, code: str = "2xx", upstream: str 
     ],
 )
 def test_concurrent_readers_get_complete_results(
-    memory: int, ask: Callable[[Reading], dict[Any, float]]
+    memory: int, ask: Callable[[MetricsSnapshot], dict[Any, float]]
 ) -> None:
     """
     A series missing from one reading looked like a counter reset, and so like a traffic spike.
@@ -80,10 +89,10 @@ def test_concurrent_readers_get_complete_results(
                     meanwhile[0] = dict(ask(reading))
                 yield each
 
-    meters, meanwhile = Meters(memory), list[dict[Any, float]]()
+    meters, meanwhile = MetricsWriter(memory), list[dict[Any, float]]()
     for backend in ("a", "b"):
         meters.view[backend_slot(meters, backend)] += 1
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
     reading._sums = {name: Slow(series) for name, series in reading._sums.items()}
 
     assert len(ask(reading)) == 2
@@ -93,17 +102,17 @@ def test_concurrent_readers_get_complete_results(
 def test_worker_counts_are_summed(memory: int) -> None:
     other = create_memory()
     for block, count in ((memory, 3), (other, 4)):
-        meters = Meters(block)
+        meters = MetricsWriter(block)
         meters.view[meters.counter("lb_requests_total", **REQUESTS)] += count
         meters.view[meters.gauge("lb_connections", listener="web")] = 10
     os.close(other)  # The mapping no longer needs the descriptor.
 
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
     assert reading.total("lb_requests_total") == 3
 
     other = create_memory()
-    Meters(other).view[Meters(other).counter("lb_requests_total", **REQUESTS)] += 4
-    reading = Reading([memory, other])
+    MetricsWriter(other).view[MetricsWriter(other).counter("lb_requests_total", **REQUESTS)] += 4
+    reading = MetricsSnapshot([memory, other])
     os.close(other)
     assert reading.total("lb_requests_total", **REQUESTS) == 7
     assert reading.total("lb_requests_total", code="200", route="api") == 7
@@ -113,11 +122,11 @@ def test_worker_counts_are_summed(memory: int) -> None:
 
 @pytest.mark.parametrize("accept", ["", OPENMETRICS])
 def test_a_gauge_and_a_counter_of_one_name_are_both_shown(memory: int, accept: str) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     meters.view[meters.gauge("lb_connections", listener="web")] = 2
     meters.view[meters.counter("lb_connections_total", listener="web")] = 7
 
-    body, content_type = exposition(Reading([memory]), accept=accept)
+    body, content_type = render_metrics(MetricsSnapshot([memory]), accept=accept)
 
     assert b'\nlb_connections{listener="web"} 2' in body
     assert b'\nlb_connections_total{listener="web"} 7' in body
@@ -126,26 +135,26 @@ def test_a_gauge_and_a_counter_of_one_name_are_both_shown(memory: int, accept: s
 
 
 def test_same_labels_get_the_same_slot(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     first = backend_slot(meters, "a")
     assert backend_slot(meters, "a") == first
     assert backend_slot(meters, "b") != first
 
 
 def test_sums_by_label(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for backend, code, count in (("a", "2xx", 5), ("a", "5xx", 1), ("b", "2xx", 7)):
         meters.view[backend_slot(meters, backend, code)] += count
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
 
-    assert reading.by("lb_backend_requests_total", "backend") == {("a",): 6, ("b",): 7}
-    assert reading.by("lb_backend_requests_total", "code") == {("2xx",): 12, ("5xx",): 1}
-    assert reading.by("lb_backend_requests_total") == {(): 13}
+    assert reading.sum_by("lb_backend_requests_total", "backend") == {("a",): 6, ("b",): 7}
+    assert reading.sum_by("lb_backend_requests_total", "code") == {("2xx",): 12, ("5xx",): 1}
+    assert reading.sum_by("lb_backend_requests_total") == {(): 13}
 
 
 def test_refresh_sees_new_counts_and_new_series(memory: int) -> None:
-    meters = Meters(memory)
-    reading = Reading([memory])
+    meters = MetricsWriter(memory)
+    reading = MetricsSnapshot([memory])
     assert reading.total("lb_backend_requests_total") == 0
     slot = backend_slot(meters, "a")
     meters.view[slot] += 1
@@ -155,12 +164,12 @@ def test_refresh_sees_new_counts_and_new_series(memory: int) -> None:
 
 
 def test_histogram_and_its_quantiles(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     base = meters.histogram("lb_request_duration_seconds", route="r", upstream="u")
     for seconds in (0.0005, 0.001, 0.0015, 0.3, 60.0):  # A bucket includes its upper bound.
         meters.view[base + bisect_left(BOUNDS, seconds)] += 1
         meters.view[base + SUM] += int(seconds * 1e6)
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
     histogram = reading.histogram("lb_request_duration_seconds", upstream="u")
 
     assert histogram.buckets == (2, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1)
@@ -179,12 +188,12 @@ def test_histogram_and_its_quantiles(memory: int) -> None:
 
 def test_quantile_of_random_observations_is_in_the_right_bucket(memory: int) -> None:
     rng = random.Random(7)
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     base = meters.histogram("lb_backend_connect_seconds", upstream="app")
     seen = sorted(rng.expovariate(20) for _ in range(2_000))
     for seconds in seen:
         meters.observe(base, seconds)
-    histogram = Reading([memory]).histogram("lb_backend_connect_seconds")
+    histogram = MetricsSnapshot([memory]).histogram("lb_backend_connect_seconds")
     for share in (0.5, 0.9, 0.99):
         true = seen[int(share * len(seen)) - 1]
         quantile = histogram.quantile(share)
@@ -193,15 +202,15 @@ def test_quantile_of_random_observations_is_in_the_right_bucket(memory: int) -> 
 
 
 def test_a_successor_keeps_counts_and_zeroes_gauges(memory: int) -> None:
-    before = Meters(memory)
+    before = MetricsWriter(memory)
     slot = before.counter("lb_requests_total", **REQUESTS)
     before.view[slot] += 5
     before.view[before.gauge("lb_connections", listener="web")] = 9
     histogram = before.histogram("lb_request_duration_seconds", route="r", upstream="u")
     before.observe(histogram, 0.5)
 
-    after = Meters(memory)
-    reading = Reading([memory])
+    after = MetricsWriter(memory)
+    reading = MetricsSnapshot([memory])
 
     assert after.counter("lb_requests_total", **REQUESTS) == slot
     assert after.histogram("lb_request_duration_seconds", route="r", upstream="u") == histogram
@@ -213,28 +222,28 @@ def test_a_successor_keeps_counts_and_zeroes_gauges(memory: int) -> None:
 
 
 def test_successor_recovers_from_a_partial_write(memory: int) -> None:
-    before = Meters(memory)
+    before = MetricsWriter(memory)
     before.view[backend_slot(before, "a")] += 5
     torn = backend_slot(before, "b")
     before.view[torn] += 5
     before.view[torn - 1] ^= 0xFF  # Corrupt the checksum, as after a partial write.
     before.view[metrics.EDITS] += 1
 
-    assert Reading([memory]).by("lb_backend_requests_total", "backend") == {("a",): 5}
-    after = Meters(memory)
+    assert MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend") == {("a",): 5}
+    after = MetricsWriter(memory)
     again = backend_slot(after, "b")
     assert again == torn, "the torn record is a hole, and used again"
     assert after.view[again] == 0
-    assert Reading([memory]).total("lb_backend_requests_total", backend="b") == 0
-    assert Reading([memory]).total("lb_backend_requests_total", backend="a") == 5
+    assert MetricsSnapshot([memory]).total("lb_backend_requests_total", backend="b") == 0
+    assert MetricsSnapshot([memory]).total("lb_backend_requests_total", backend="a") == 5
 
 
 def test_ten_thousand_backends_come_and_go(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     now = 0.0
     high_water = 0
     for wave in range(100):
-        present: set[metrics.Name] = {
+        present: set[metrics.OwnerKey] = {
             ("backend", "app", f"10.{wave % 256}.{i // 256}.{i % 256}:80") for i in range(100)
         }
         for *_, backend in present:
@@ -244,46 +253,46 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
                 0.1,
             )
             meters.view[meters.gauge("lb_backend_ejected", upstream="app", backend=backend)] = 1
-        meters.keep(present, now)
+        meters.set_live_owners(present, now)
         now += 400.0
         meters.sweep(now)
         if wave == 5:
             high_water = meters.view[metrics.END]
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
 
     assert meters.view[metrics.END] <= high_water * 1.2
     assert reading.total("lb_metrics_dropped_total") == 0
-    kept = reading.by("lb_backend_requests_total", "backend")
+    kept = reading.sum_by("lb_backend_requests_total", "backend")
     assert len(kept) == 200  # Current backends plus those removed in the last 10 minutes.
     assert set(kept.values()) == {1}, "a slot starts at zero for its next owner"
     assert reading.histogram("lb_backend_first_byte_seconds").observations == 200
 
 
 def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     slot = backend_slot(meters, "a")
     meters.view[slot] += 1
-    meters.keep(set(), 0.0)
+    meters.set_live_owners(set(), 0.0)
     meters.sweep(599.0)
-    meters.keep({("backend", "app", "a")}, 599.0)
+    meters.set_live_owners({("backend", "app", "a")}, 599.0)
     meters.sweep(10_000.0)
     assert backend_slot(meters, "a") == slot
-    meters.keep(set(), 20_000.0)
+    meters.set_live_owners(set(), 20_000.0)
     meters.sweep(20_600.0)
-    assert Reading([memory]).total("lb_backend_requests_total") == 0
+    assert MetricsSnapshot([memory]).total("lb_backend_requests_total") == 0
 
 
 def test_successor_expires_series_of_its_predecessor(memory: int) -> None:
-    backend_slot(Meters(memory), "gone")
-    after = Meters(memory)
-    after.keep(set(), 100.0)
+    backend_slot(MetricsWriter(memory), "gone")
+    after = MetricsWriter(memory)
+    after.set_live_owners(set(), 100.0)
     after.sweep(699.0)
-    assert ("gone",) in Reading([memory]).by("lb_backend_requests_total", "backend")
+    assert ("gone",) in MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend")
     after.sweep(701.0)
-    assert Reading([memory]).by("lb_backend_requests_total", "backend") == {}
+    assert MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend") == {}
 
 
-def count_route(meters: Meters, name: str) -> set[metrics.Name]:
+def count_route(meters: MetricsWriter, name: str) -> set[metrics.OwnerKey]:
     """Count a request for a route and upstream of that name; return their series names."""
     labels = {"listener": "web", "route": name, "upstream": name}
     meters.view[meters.counter("lb_requests_total", **labels, method="GET", code="200")] += 1
@@ -294,13 +303,15 @@ def count_route(meters: Meters, name: str) -> set[metrics.Name]:
 
 def test_retired_series_are_limited_by_the_number_of_live_ones(memory: int) -> None:
     """Previews for 100 branches came and went within minutes, and all their series were scanned."""
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for build in range(20):
-        names = set[metrics.Name]().union(*(count_route(meters, f"{build}-{i}") for i in range(30)))
-        meters.keep(names, float(build))
+        names = set[metrics.OwnerKey]().union(
+            *(count_route(meters, f"{build}-{i}") for i in range(30))
+        )
+        meters.set_live_owners(names, float(build))
         while meters.sweep(float(build)):
             pass
-    routes = Reading([memory]).by("lb_requests_total", "route")
+    routes = MetricsSnapshot([memory]).sum_by("lb_requests_total", "route")
     assert {name for (name,) in routes} >= {f"19-{i}" for i in range(30)}
     assert len(routes) <= 62
 
@@ -309,28 +320,30 @@ def test_retired_series_are_evicted_when_the_table_is_full(
     memory: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 400)
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for build in range(50):
-        names = set[metrics.Name]().union(*(count_route(meters, f"{build}-{i}") for i in range(8)))
-        meters.keep(names, 0.0)
-    reading = Reading([memory])
+        names = set[metrics.OwnerKey]().union(
+            *(count_route(meters, f"{build}-{i}") for i in range(8))
+        )
+        meters.set_live_owners(names, 0.0)
+    reading = MetricsSnapshot([memory])
     assert reading.total("lb_metrics_dropped_total") == 0
     assert {reading.total("lb_requests_total", route=f"49-{i}") for i in range(8)} == {1}
 
 
 def test_returning_series_is_not_evicted(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 120)
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     count_route(meters, "a")
-    meters.keep(set(), 0.0)
+    meters.set_live_owners(set(), 0.0)
     count_route(meters, "a")  # This happens in the tick before `keep` is called.
     for i in range(20):
         count_route(meters, f"new-{i}")
-    assert Reading([memory]).total("lb_requests_total", route="a") == 2
+    assert MetricsSnapshot([memory]).total("lb_requests_total", route="a") == 2
 
 
 def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     labels = {
         "upstream": "app",
         "backend": "",
@@ -339,11 +352,11 @@ def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) 
         "outcome": "no_backend",
     }
     meters.view[meters.counter("lb_failures_total", **labels)] += 1
-    living: set[metrics.Name] = {("upstream", "app")}
-    for names, count in ((living, 1), (set[metrics.Name](), 0)):
-        meters.keep(names, 0.0)
-        meters.sweep(2 * metrics.GONE_SECONDS)
-        assert Reading([memory]).total("lb_failures_total", upstream="app") == count
+    living: set[metrics.OwnerKey] = {("upstream", "app")}
+    for names, count in ((living, 1), (set[metrics.OwnerKey](), 0)):
+        meters.set_live_owners(names, 0.0)
+        meters.sweep(2 * metrics.REMOVED_TTL_S)
+        assert MetricsSnapshot([memory]).total("lb_failures_total", upstream="app") == count
 
 
 def test_counts_from_before_an_upgrade_last_while_their_route_exists(
@@ -351,16 +364,16 @@ def test_counts_from_before_an_upgrade_last_while_their_route_exists(
 ) -> None:
     former = metrics.create_memory()
     try:
-        before, now = Meters(former), Meters(memory)
+        before, now = MetricsWriter(former), MetricsWriter(memory)
         names = count_route(before, "stays") | {("route", "other")}
         for name in ("counted", "gone"):
             count_route(before, name)
         count_route(now, "counted")
-        reading = Reading([memory], [former], lambda: names)
-        by_route = reading.by("lb_requests_total", "route")
+        reading = MetricsSnapshot([memory], [former], lambda: names)
+        by_route = reading.sum_by("lb_requests_total", "route")
         assert by_route == {("stays",): 1, ("counted",): 2}
         names.clear()
-        assert reading.anew().by("lb_requests_total", "route") == {("counted",): 2}
+        assert reading.new_snapshot().sum_by("lb_requests_total", "route") == {("counted",): 2}
         reading.close()
     finally:
         os.close(former)
@@ -370,7 +383,7 @@ def test_counts_over_the_limit_are_recorded_as_dropped(
     memory: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 40)
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     slots = [backend_slot(meters, str(i)) for i in range(100)]
     for slot in slots:
         meters.view[slot] += 1
@@ -379,7 +392,7 @@ def test_counts_over_the_limit_are_recorded_as_dropped(
     meters.observe(base, 99.0)
     gauge = meters.gauge("lb_connections", listener="web")
     meters.view[gauge] = 5
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
 
     kept = reading.total("lb_backend_requests_total")
     assert 0 < kept < 40
@@ -389,7 +402,7 @@ def test_counts_over_the_limit_are_recorded_as_dropped(
 
 
 def test_table_fills_up_to_the_slot_limit(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     count = 0
     code = 0
     lost = meters.counter("lb_metrics_dropped_total")
@@ -401,23 +414,23 @@ def test_table_fills_up_to_the_slot_limit(memory: int) -> None:
 
 
 def test_undeclared_metric_or_label_is_an_internal_error(memory: int) -> None:
-    meters = Meters(memory)
-    with pytest.raises(OurError, match="lb_nothing"):
+    meters = MetricsWriter(memory)
+    with pytest.raises(InternalError, match="lb_nothing"):
         meters.counter("lb_nothing")
-    with pytest.raises(OurError, match="no gauge lb_requests_total"):
+    with pytest.raises(InternalError, match="no gauge lb_requests_total"):
         meters.gauge("lb_requests_total", **REQUESTS)
-    with pytest.raises(OurError, match="no counter lb_connections_total"):
+    with pytest.raises(InternalError, match="no counter lb_connections_total"):
         meters.counter("lb_connections_total")
-    with pytest.raises(OurError, match="lacks the label 'listener'"):
+    with pytest.raises(InternalError, match="lacks the label 'listener'"):
         meters.counter("lb_connections_total", colour="web")
 
 
 def test_long_label_is_dropped_and_unusual_labels_are_kept(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     backend_slot(meters, "x" * 5_000)
     odd = 'a"b\\c\nd\0e\u202ef\ud800'
     meters.view[backend_slot(meters, odd)] += 1
-    body, _ = exposition(Reading([memory]), accept="")
+    body, _ = render_metrics(MetricsSnapshot([memory]), accept="")
 
     parsed = parsed_as("", body)
     sample = parsed["lb_backend_requests"].samples[0]
@@ -428,38 +441,38 @@ def test_long_label_is_dropped_and_unusual_labels_are_kept(memory: int) -> None:
 def test_garbage_never_crashes_the_reader_nor_the_successor(seed: int) -> None:
     rng = random.Random(seed)
     block = mmap.mmap(-1, 64 * 1024)
-    meters = Meters(block)
+    meters = MetricsWriter(block)
     for i in range(50):
         meters.view[backend_slot(meters, f"10.0.0.{i}:80")] += 1
         meters.observe(
             meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=str(i)), 1
         )
     used = meters.view[metrics.END] * 8
-    reading = Reading([block])
-    whole = Reading([block]).total("lb_backend_requests_total")
+    reading = MetricsSnapshot([block])
+    whole = MetricsSnapshot([block]).total("lb_backend_requests_total")
     for _ in range(30):
         start = rng.randrange(0 if seed % 2 else 8, used)
         piece = rng.randbytes(min(rng.randrange(1, 64), len(block) - start))
         block[start : start + len(piece)] = piece
         reading.refresh()
-        exposition(reading)
-        Reading([block]).total("lb_backend_requests_total")
-    after = Meters(block)
+        render_metrics(reading)
+        MetricsSnapshot([block]).total("lb_backend_requests_total")
+    after = MetricsWriter(block)
     after.view[backend_slot(after, "new")] = 1
     assert whole == 50
-    assert Reading([block]).total("lb_backend_requests_total", backend="new") == 1
+    assert MetricsSnapshot([block]).total("lb_backend_requests_total", backend="new") == 1
 
 
 def test_empty_or_all_ones_block_reads_as_empty(memory: int) -> None:
-    assert Reading([]).total("lb_requests_total") == 0
-    assert Reading([memory]).total("lb_requests_total") == 0, "no worker has attached yet"
-    short = memory_file("short")
-    assert Reading([short]).total("lb_requests_total") == 0
+    assert MetricsSnapshot([]).total("lb_requests_total") == 0
+    assert MetricsSnapshot([memory]).total("lb_requests_total") == 0, "no worker has attached yet"
+    short = create_memfd("short")
+    assert MetricsSnapshot([short]).total("lb_requests_total") == 0
     os.close(short)
     ones = mmap.mmap(-1, 4_096)
     ones[:] = b"\xff" * 4_096
-    assert Reading([ones]).total("lb_requests_total") == 0
-    assert Meters(ones).view[metrics.END] > 0
+    assert MetricsSnapshot([ones]).total("lb_requests_total") == 0
+    assert MetricsWriter(ones).view[metrics.END] > 0
 
 
 def test_block_cannot_be_truncated(memory: int) -> None:
@@ -484,11 +497,11 @@ def test_block_cannot_be_truncated(memory: int) -> None:
     ],
 )
 def test_accept_header_selects_the_format(memory: int, accept: str, content_type: str) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     meters.view[meters.counter("lb_requests_total", **REQUESTS)] += 3
     meters.observe(meters.histogram("lb_request_duration_seconds", route="r", upstream="u"), 0.3)
 
-    body, got = exposition(Reading([memory]), accept=accept)
+    body, got = render_metrics(MetricsSnapshot([memory]), accept=accept)
 
     assert got.startswith(content_type)
     parsed = parsed_as(got, body)
@@ -500,7 +513,7 @@ def test_accept_header_selects_the_format(memory: int, accept: str, content_type
 
 
 def test_every_name_of_the_table_passes_both_parsers(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for name, (kind, labels, meaning, _) in FAMILIES.items():
         carried = dict.fromkeys(labels, "x")
         match kind:
@@ -512,9 +525,9 @@ def test_every_name_of_the_table_passes_both_parsers(memory: int) -> None:
                 meters.observe(meters.histogram(name, **carried), 1.0)
         assert name.endswith("_total") == (kind is MetricType.COUNTER), name
         assert meaning.endswith("."), name
-    reading = Reading([memory])
-    plain, _ = exposition(reading)
-    openmetrics, _ = exposition(reading, accept=OPENMETRICS)
+    reading = MetricsSnapshot([memory])
+    plain, _ = render_metrics(reading)
+    openmetrics, _ = render_metrics(reading, accept=OPENMETRICS)
 
     for accept, body in (("", plain), (OPENMETRICS, openmetrics)):
         names = {s.name for family in families_in(accept, body) for s in family.samples}
@@ -522,16 +535,16 @@ def test_every_name_of_the_table_passes_both_parsers(memory: int) -> None:
 
 
 def test_controller_metrics_are_included(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     meters.view[meters.counter("lb_ejections_total", upstream="u", backend="a", reason="x")] += 1
     labels = {"upstream": "u", "backend": "b", "reason": "x"}
     extra = [
-        family("lb_backend_up", [({"upstream": "u", "backend": "a"}, 1)]),
-        family("lb_ejections_total", [(labels, 2)]),
-        family("lb_queue_length", []),
+        make_family("lb_backend_up", [({"upstream": "u", "backend": "a"}, 1)]),
+        make_family("lb_ejections_total", [(labels, 2)]),
+        make_family("lb_queue_length", []),
         *standard_metrics("1.2.3"),
     ]
-    body, _ = exposition(Reading([memory]), extra)
+    body, _ = render_metrics(MetricsSnapshot([memory]), extra)
 
     parsed = parsed_as("", body)
     assert [s.value for s in parsed["lb_ejections"].samples] == [1, 2]
@@ -543,11 +556,11 @@ def test_controller_metrics_are_included(memory: int) -> None:
 
 
 def test_gauges_in_microseconds_are_shown_in_seconds(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     meters.view[meters.gauge("lb_worker_loop_lag_seconds", worker="0")] = 1_500
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
     assert reading.total("lb_worker_loop_lag_seconds") == pytest.approx(0.0015)
-    assert b'lb_worker_loop_lag_seconds{worker="0"} 0.0015' in exposition(reading)[0]
+    assert b'lb_worker_loop_lag_seconds{worker="0"} 0.0015' in render_metrics(reading)[0]
 
 
 def test_labels_of_methods() -> None:
@@ -557,24 +570,24 @@ def test_labels_of_methods() -> None:
 
 
 def test_unknown_methods_share_one_slot(memory: int) -> None:
-    stats = RouteStats(Meters(memory), "web", None, "app")
+    stats = RouteContext(MetricsWriter(memory), "web", None, "app")
     known = len(stats.slots)
     for number in range(1000):
         stats.add((b"BREW%d" % number, 200), 0.0)
     stats.add((b"GET", 200), 0.0)
-    stats.show()
+    stats.flush()
     assert len(stats.slots) == known + 1
 
 
 def test_requests_are_counted_by_the_next_tick(memory: int) -> None:
-    meters, reading = Meters(memory), Reading([memory])
-    stats = RouteStats(meters, "web", None, "app")
+    meters, reading = MetricsWriter(memory), MetricsSnapshot([memory])
+    stats = RouteContext(meters, "web", None, "app")
     for seconds in (0.0004, 0.3):
         stats.add((b"GET", 200), seconds)
         stats.bytes_out += 100
 
-    meters.show()
-    meters.show()
+    meters.flush()
+    meters.flush()
 
     reading.refresh()
     assert reading.total("lb_requests_total", code="200") == 2
@@ -585,18 +598,18 @@ def test_requests_are_counted_by_the_next_tick(memory: int) -> None:
 
 
 def test_a_scrape_of_a_hundred_backends_is_quick(memory: int) -> None:
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for i in range(100):
         for code in ("1xx", "2xx", "3xx", "4xx", "5xx"):
             backend_slot(meters, f"10.0.0.{i}:8080", code)
         meters.histogram(
             "lb_backend_first_byte_seconds", upstream="app", backend=f"10.0.0.{i}:8080"
         )
-    reading = Reading([memory])
+    reading = MetricsSnapshot([memory])
     took = []
     for _ in range(5):
         start = time.perf_counter()
-        exposition(reading.refresh())
+        render_metrics(reading.refresh())
         took.append(time.perf_counter() - start)
     # Measured 9 ms, of which 8 in the library; the bound allows for a busy machine.
     assert min(took) < 0.1
@@ -604,11 +617,11 @@ def test_a_scrape_of_a_hundred_backends_is_quick(memory: int) -> None:
 
 def test_read_series_are_not_tracked_by_the_garbage_collector(memory: int) -> None:
     """Thousands of backends have tens of thousands of series, which would slow each collection."""
-    meters = Meters(memory)
+    meters = MetricsWriter(memory)
     for number in range(10):
         meters.counter("lb_backend_errors_total", upstream="a", backend=str(number), kind="reset")
         meters.histogram("lb_backend_first_byte_seconds", upstream="a", backend=str(number))
-    reading = Reading([memory], look=False).anew()
+    reading = MetricsSnapshot([memory], refresh=False).new_snapshot()
 
     for _ in range(3):  # One collection per level of nested tuples.
         gc.collect()

@@ -21,7 +21,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from e2e.harness import ROOT, TOKEN, Answer, Daemon, copy_of_package
+from e2e.harness import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package
 from lb import __version__
 
 HERE: Final = Path(__file__).parent
@@ -60,13 +60,13 @@ def data_archives() -> list[Path]:
     return [*sorted(HERE.glob("data/*.tar.xz")), *archives()]
 
 
-def unpacked(archive: Path, folder: Path) -> Path:
-    """Extract an archive into `folder` and return the directory."""
-    folder.mkdir(parents=True)
+def unpacked(archive: Path, directory: Path) -> Path:
+    """Extract an archive into `directory` and return the directory."""
+    directory.mkdir(parents=True)
     # Debian 12's tarfile has no extraction filters, and newer versions warn if none is given.
-    words = ["tar", "--extract", "--no-same-owner", "--directory", str(folder)]
+    words = ["tar", "--extract", "--no-same-owner", "--directory", str(directory)]
     subprocess.run(words, input=lzma.decompress(archive.read_bytes()), check=True)
-    return folder
+    return directory
 
 
 def seen_by(one: Daemon) -> dict[str, Any]:
@@ -85,7 +85,7 @@ def seen_by(one: Daemon) -> dict[str, Any]:
 def write_everything(one: Daemon) -> None:
     """Create one object of each kind on an instance."""
 
-    def done(answer: Answer) -> None:
+    def done(answer: HttpResponse) -> None:
         assert answer.status < 300, answer.text
 
     backends = "/v1/upstreams/app/backends"
@@ -104,24 +104,24 @@ def main() -> None:
     if path.exists():
         sys.exit(f"{path} is there, and stays as it is")
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        one = Daemon(folder / "one", CONFIG, name="a", token=TOKEN)
+        directory = Path(name)
+        one = Daemon(directory / "one", CONFIG, name="a", token=TOKEN)
         try:
             one.start()
             write_everything(one)
-            (folder / "seen.json").write_text(json.dumps(seen_by(one), indent=1))
-            (folder / "backup").write_bytes(one.admin("/v1/cluster/backup").body)
+            (directory / "seen.json").write_text(json.dumps(seen_by(one), indent=1))
+            (directory / "backup").write_bytes(one.admin("/v1/cluster/backup").body)
             one.send(signal.SIGTERM)
             assert one.wait() == 0
         finally:
             one.end()
-        shutil.move(one.data_dir, folder / "data")
-        (folder / "lb.toml").write_text(CONFIG)
-        shutil.rmtree(one.folder)
-        copy_of_package(folder / "program")
+        shutil.move(one.data_dir, directory / "data")
+        (directory / "lb.toml").write_text(CONFIG)
+        shutil.rmtree(one.directory)
+        copy_of_package(directory / "program")
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
-            archive.add(folder, ".", filter=_alike)
+            archive.add(directory, ".", filter=_alike)
         path.write_bytes(lzma.compress(packed.getvalue(), preset=9 | lzma.PRESET_EXTREME))
     print(f"{path.relative_to(ROOT)}: {path.stat().st_size / 1e3:.0f} kB")
 

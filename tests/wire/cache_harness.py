@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from lb.model import PluginCode, PluginUse, Route, RouteCache
-from lb.plugin.loader import digest_of
-from wire.harness import Connection, Origin, Proxy, answering, response, until
+from lb.plugin.loader import source_digest
+from wire.harness import Connection, Origin, Proxy, response, response_script, until
 
 ROUTE = Route("shop", upstream="app", cache=RouteCache())
 PLUGINS = Path(__file__).parents[2] / "plugins"
@@ -27,7 +27,7 @@ def caching(
     **more: Any,
 ) -> Iterator[tuple[Proxy, Origin]]:
     """Run a worker with one cached route. If `script` is bytes, it is every response."""
-    script = answering(script) if isinstance(script, bytes) else script
+    script = response_script(script) if isinstance(script, bytes) else script
     with Origin(script) as origin:
         proxy = Proxy([origin], routes=[route], **more)
         proxy._plans = replace(proxy._plans, cache_memory=memory)
@@ -41,7 +41,7 @@ def ask(proxy: Proxy, path: str = "/", *fields: str, method: str = "GET", host: 
     return proxy.talk(f"{method} {path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode())
 
 
-def counting(*fields: bytes, status: bytes = b"200 OK") -> Callable[[Connection, int], None]:
+def counting_script(*fields: bytes, status: bytes = b"200 OK") -> Callable[[Connection, int], None]:
     """Make a backend script whose response body is the request's sequence number."""
     number = iter(range(1, 10_000))
 
@@ -56,21 +56,21 @@ def body(answer: bytes) -> bytes:
     return answer.partition(b"\r\n\r\n")[2]
 
 
-def grow_old(proxy: Proxy, seconds: float = 3600.0) -> None:
+def age_cache(proxy: Proxy, seconds: float = 3600.0) -> None:
     """Age all cached responses by `seconds`."""
-    for place in proxy.server.config.cache.store.places.values():
-        for kept in place.answers:
+    for place in proxy.server.config.cache.store.slots.values():
+        for kept in place.entries:
             # Backdating `asked` instead could give a time before boot on a freshly started machine.
-            kept.terms = kept.terms._replace(age=kept.terms.age + seconds)
+            kept.freshness = kept.freshness._replace(age=kept.freshness.age + seconds)
 
 
 @contextmanager
-def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
+def coalesced_requests(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
     """Send `size` identical requests; all but the first wait for the first one's fetch."""
 
     def here() -> int:
-        places = proxy.server.config.cache.store.places.values()
-        return sum(1 + len(each.waiting) for place in places for each in place.flights.values())
+        places = proxy.server.config.cache.store.slots.values()
+        return sum(1 + len(each.waiting) for place in places for each in place.fetches.values())
 
     def more_than(count: int) -> Callable[[], bool]:
         return lambda: bool(proxy.call(here) > count)
@@ -83,10 +83,10 @@ def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
         yield socks
 
 
-def install_included(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
+def install_bundled(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
     """Apply a bundled plugin to all requests."""
     source = (PLUGINS / f"{name}.py").read_bytes()
-    digest = digest_of(source)
+    digest = source_digest(source)
     plans = replace(
         proxy._plans,
         plugins=(PluginUse(name, "plugins", "closed", json.dumps(settings)),),

@@ -21,7 +21,7 @@ BASIC: Final = "Basic " + base64.b64encode(b"me:secret").decode()
 STAMP: Final = "Mon, 01 Jan 2024 00:00:00 GMT"
 
 
-class Everything(BaseHTTPRequestHandler):
+class FeatureHandler(BaseHTTPRequestHandler):
     """Serves ranges, chunks, redirects, cookies and other HTTP/1.1 features."""
 
     protocol_version = "HTTP/1.1"
@@ -134,7 +134,7 @@ class Server(ThreadingHTTPServer):
 @contextmanager
 def backend() -> Iterator[str]:
     """Run the backend and yield its address."""
-    server = Server(("127.0.0.1", 0), Everything)
+    server = Server(("127.0.0.1", 0), FeatureHandler)
     thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     try:
@@ -146,7 +146,7 @@ def backend() -> Iterator[str]:
 
 
 @contextmanager
-def everything(listener: Listener = LISTENER) -> Iterator[Proxy]:
+def feature_proxy(listener: Listener = LISTENER) -> Iterator[Proxy]:
     """Run the backend behind a proxy, and check on exit that nothing leaked."""
     with (
         backend() as address,

@@ -17,13 +17,13 @@ from typing import Any, Self
 import uvloop
 
 from lb.ipc.shared_table import SharedTables
-from lb.ipc.shared_table import create as create_tables
+from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import Meters, Reading, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
 
 DEADLINE_S = 30.0
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -41,7 +41,7 @@ def until(condition: Callable[[], Any], what: str = "the condition") -> Any:
     raise AssertionError(f"{what} did not come true in {DEADLINE_S} s")
 
 
-class Pauses(random.Random):
+class ConstantBackoff(random.Random):
     """A random source that makes the retry backoff constant."""
 
     pause = 0.0
@@ -73,7 +73,7 @@ class Proxy:
     ) -> None:
         self.errors: list[dict[str, Any]] = []
         self._memory = create_memory()
-        self.reading = Reading([self._memory])
+        self.reading = MetricsSnapshot([self._memory])
         self._loop = uvloop.new_event_loop()
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
         self._sock = socket.create_server(("127.0.0.1", 0), backlog=512)
@@ -81,7 +81,7 @@ class Proxy:
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         self.port = self._sock.getsockname()[1]
         self.listener = replace(listener, addresses=(f"127.0.0.1:{self.port}",))
-        self._rng = Pauses(7)
+        self._rng = ConstantBackoff(7)
         self._rng.pause = pause
         self._material = material
         self._plans = WorkerConfig(
@@ -137,7 +137,9 @@ class Proxy:
         loop = asyncio.get_running_loop()
         tables = create_tables(64)
         self._tables = SharedTables(tables)
-        self.server = ProxyServer(loop, 0, 1, Meters(self._memory), self._rng, self._tables.table)
+        self.server = ProxyServer(
+            loop, 0, 1, MetricsWriter(self._memory), self._rng, self._tables.table
+        )
         os.close(tables)
         self.listeners = Listeners(loop, self.server)
         self._ticks = 0
@@ -189,12 +191,12 @@ class Proxy:
     @property
     def clients(self) -> int:
         """The number of open client connections."""
-        return self.listeners.live
+        return self.listeners.connection_count
 
     @property
-    def clogged(self) -> bool:
+    def is_write_blocked(self) -> bool:
         """Whether writing to any client is blocked by backpressure."""
-        return bool(self.call(lambda: any(each.clogged for each in self.server.clients)))
+        return bool(self.call(lambda: any(each.write_paused for each in self.server.clients)))
 
     @property
     def backends(self) -> list[LiveEndpoint]:
@@ -212,7 +214,7 @@ class Proxy:
 
         def count() -> int:
             upstream = self.server.config.upstreams["app"]
-            by_endpoint = sum(each.running for each in self.backends)
+            by_endpoint = sum(each.active_requests for each in self.backends)
             return max(upstream.active, by_endpoint, upstream.budget.retrying, key=abs)
 
         return int(self.call(count))
@@ -360,7 +362,7 @@ class Connection:
         return found + end
 
 
-def answering(
+def response_script(
     octets: bytes, go: threading.Event | None = None
 ) -> Callable[[Connection, int], None]:
     """Make a keep-alive script that sends a fixed response, once `go` (if given) is set."""

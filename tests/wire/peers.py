@@ -2,7 +2,7 @@
 HTTP/1.1 and HTTP/2 clients and backends with one interface, so that a test covers both.
 
 They use `h11` and `h2`, and share no code with Accord. Clients have the interface of
-`http2.kit.Client`. A backend calls a handler with each request, as an `Asked`.
+`http2.kit.Client`. A backend calls a handler with each request, as an `ReceivedRequest`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded, StreamReset
 
-from http2.harness import Answer, Client
+from http2.harness import Client, StreamResponse
 from lb.model import Upstream, UpstreamTimeouts
 from wire.harness import Connection, Origin, Proxy
 
@@ -34,13 +34,13 @@ PATIENT = UpstreamTimeouts(connect=30.0)
 # --- Clients --------------------------------------------------------------------------------------
 
 
-class OldClient:
+class Http1Client:
     """An HTTP/1.1 client with the interface of `http2.kit.Client`, one request at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self.h11 = h11.Connection(h11.CLIENT)
-        self._answer = Answer()
+        self._answer = StreamResponse()
 
     def __enter__(self) -> Self:
         return self
@@ -62,7 +62,7 @@ class OldClient:
         fields = [(b"host", b"a.example"), *more]
         if (body is not None or not end) and not any(n == b"content-length" for n, _ in more):
             fields.append((b"transfer-encoding", b"chunked"))
-        self._answer = Answer()
+        self._answer = StreamResponse()
         self._say(h11.Request(method=method, target=path, headers=fields))
         if body is not None:
             self.send_body(0, body, end=end)
@@ -78,7 +78,7 @@ class OldClient:
             if end:
                 self._say(h11.EndOfMessage())
 
-    def wait(self, _: int = 0) -> Answer:
+    def wait(self, _: int = 0) -> StreamResponse:
         """Read until the response ends or the connection closes."""
         answer = self._answer
         while not answer.ended:
@@ -92,7 +92,7 @@ class OldClient:
                 case h11.InformationalResponse():
                     answer.interim.append(event.status_code)
                 case h11.Response():
-                    answer.take_head(event.status_code, list(event.headers))
+                    answer.record_headers(event.status_code, list(event.headers))
                 case h11.Data():
                     answer.body += event.data
                 case h11.EndOfMessage():
@@ -106,7 +106,7 @@ class OldClient:
 
     def ask(
         self, path: bytes = b"/", *more: Field, method: bytes = b"GET", body: bytes | None = None
-    ) -> Answer:
+    ) -> StreamResponse:
         """Send a request and return its response."""
         return self.wait(self.send(path, *more, method=method, body=body))
 
@@ -122,11 +122,11 @@ class OldClient:
         self.h11.receive_data(data)
 
 
-AnyClient = OldClient | Client
-CLIENTS: dict[str, type[OldClient | Client]] = {"h1": OldClient, "h2": Client}
+AnyClient = Http1Client | Client
+CLIENTS: dict[str, type[Http1Client | Client]] = {"h1": Http1Client, "h2": Client}
 
 
-def leave(client: AnyClient) -> None:
+def reset_connection(client: AnyClient) -> None:
     """Close with a TCP reset, because an HTTP/1.1 FIN may be only a half-close."""
     client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     client.sock.close()
@@ -136,13 +136,13 @@ def leave(client: AnyClient) -> None:
 
 
 @dataclass
-class Asked:
+class ReceivedRequest:
     """A request that a backend received, with methods to respond to it."""
 
     method: bytes
     path: bytes
     fields: Sequence[Field]
-    to: OldBackend | NewBackend
+    to: Http1Backend | Http2Backend
     stream: int = 0
     body: bytes = b""
     cut: bool = False  # The proxy reset the stream.
@@ -157,8 +157,8 @@ class Asked:
     def begin(self, status: int, *fields: Field) -> None:
         self.to.begin(self, status, list(fields))
 
-    def write(self, octets: bytes) -> None:
-        self.to.write(self, octets)
+    def write(self, raw: bytes) -> None:
+        self.to.write(self, raw)
 
     def finish(self, *trailers: Field) -> None:
         self.to.finish(self, list(trailers))
@@ -167,21 +167,21 @@ class Asked:
         """Abort the response."""
         self.to.abandon(self)
 
-    def say(self, body: bytes = b"ok", *fields: Field, status: int = 200) -> None:
+    def respond(self, body: bytes = b"ok", *fields: Field, status: int = 200) -> None:
         """Send a complete response with Content-Length."""
         self.begin(status, (b"content-length", b"%d" % len(body)), *fields)
         self.write(body)
         self.finish()
 
 
-Handler = Callable[[Asked], None]
+Handler = Callable[[ReceivedRequest], None]
 
 
 class AbandonedError(ConnectionError):
     """Raised to make a backend abort its connection."""
 
 
-class OldBackend:
+class Http1Backend:
     """One HTTP/1.1 connection of a backend."""
 
     def __init__(self, connection: Connection) -> None:
@@ -189,7 +189,7 @@ class OldBackend:
         self._h11 = h11.Connection(h11.SERVER)
 
     def serve(self, handle: Handler, *, early: bool) -> None:
-        asked: Asked | None = None
+        asked: ReceivedRequest | None = None
         while True:
             try:
                 event = self._h11.next_event()
@@ -199,7 +199,7 @@ class OldBackend:
                 case h11.NEED_DATA:
                     self._h11.receive_data(self._connection.sock.recv(PIECE))
                 case h11.Request():
-                    asked = Asked(event.method, event.target, list(event.headers), self)
+                    asked = ReceivedRequest(event.method, event.target, list(event.headers), self)
                     if early:
                         handle(asked)
                 case h11.Data() if asked:
@@ -213,30 +213,30 @@ class OldBackend:
                 case _:
                     return
 
-    def begin(self, _: Asked, status: int, fields: list[Field]) -> None:
+    def begin(self, _: ReceivedRequest, status: int, fields: list[Field]) -> None:
         kind = h11.InformationalResponse if status < 200 else h11.Response
         self._say(kind(status_code=status, headers=fields))
 
-    def write(self, _: Asked, octets: bytes) -> None:
-        self._say(h11.Data(data=octets))
+    def write(self, _: ReceivedRequest, raw: bytes) -> None:
+        self._say(h11.Data(data=raw))
 
-    def finish(self, _: Asked, trailers: list[Field]) -> None:
+    def finish(self, _: ReceivedRequest, trailers: list[Field]) -> None:
         self._say(h11.EndOfMessage(headers=trailers))
 
-    def abandon(self, _: Asked) -> None:
+    def abandon(self, _: ReceivedRequest) -> None:
         raise AbandonedError
 
     def _say(self, event: Any) -> None:
         self._connection.send(self._h11.send(event) or b"")
 
 
-class NewBackend:
+class Http2Backend:
     """One HTTP/2 connection of a backend."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
-        self._streams: dict[int, Asked] = {}
+        self._streams: dict[int, ReceivedRequest] = {}
         self._come: list[tuple[bool, int]] = []  # (is_head, stream ID) events
 
     def serve(self, handle: Handler, *, early: bool) -> None:
@@ -259,7 +259,7 @@ class NewBackend:
                     head = dict(event.headers or ())
                     fields = [each for each in event.headers or () if each[0][:1] != b":"]
                     host = (b"host", head[b":authority"])
-                    self._streams[stream] = Asked(
+                    self._streams[stream] = ReceivedRequest(
                         head[b":method"], head[b":path"], [host, *fields], self, stream
                     )
                     self._come.append((True, stream))
@@ -275,28 +275,28 @@ class NewBackend:
                     pass
         self._flush()
 
-    def begin(self, asked: Asked, status: int, fields: list[Field]) -> None:
+    def begin(self, asked: ReceivedRequest, status: int, fields: list[Field]) -> None:
         self._h2.send_headers(asked.stream, [(b":status", b"%d" % status), *fields])
         self._flush()
 
-    def write(self, asked: Asked, octets: bytes) -> None:
-        while octets and not asked.cut:
+    def write(self, asked: ReceivedRequest, raw: bytes) -> None:
+        while raw and not asked.cut:
             window = self._h2.local_flow_control_window(asked.stream)
             if room := min(window, self._h2.max_outbound_frame_size):
-                self._h2.send_data(asked.stream, octets[:room])
-                octets = octets[room:]
+                self._h2.send_data(asked.stream, raw[:room])
+                raw = raw[room:]
                 self._flush()
             else:
                 self._read()
 
-    def finish(self, asked: Asked, trailers: list[Field]) -> None:
+    def finish(self, asked: ReceivedRequest, trailers: list[Field]) -> None:
         if trailers:
             self._h2.send_headers(asked.stream, trailers, end_stream=True)
         elif not asked.cut:
             self._h2.end_stream(asked.stream)
         self._flush()
 
-    def abandon(self, asked: Asked) -> None:
+    def abandon(self, asked: ReceivedRequest) -> None:
         self._h2.reset_stream(asked.stream, 2)
         self._flush()
 
@@ -304,27 +304,27 @@ class NewBackend:
         self._connection.send(self._h2.data_to_send())
 
 
-BACKENDS: dict[str, type[OldBackend | NewBackend]] = {"h1": OldBackend, "h2": NewBackend}
+BACKENDS: dict[str, type[Http1Backend | Http2Backend]] = {"h1": Http1Backend, "h2": Http2Backend}
 
 
 # --- Both, and the proxy between them -------------------------------------------------------------
 
 
 @dataclass
-class Between:
+class ProxySetup:
     """A running proxy and backend, with the requests that the backend received."""
 
     proxy: Proxy
     origin: Origin
-    ends: Ends
-    asked: list[Asked]
+    ends: ProtocolPair
+    asked: list[ReceivedRequest]
 
     def client(self) -> AnyClient:
-        return self.ends.visit(self.proxy)
+        return self.ends.connect_client(self.proxy)
 
 
 @dataclass(frozen=True)
-class Ends:
+class ProtocolPair:
     """The protocols of the client and the backend."""
 
     client: str
@@ -337,17 +337,21 @@ class Ends:
         upstream = upstream or Upstream("app", timeouts=PATIENT)
         return replace(upstream, protocol="h2") if self.backend == "h2" else upstream
 
-    def visit(self, proxy: Proxy) -> AnyClient:
+    def connect_client(self, proxy: Proxy) -> AnyClient:
         """Connect as a client."""
         return CLIENTS[self.client](proxy.connect())
 
     @contextmanager
     def origin(
-        self, handle: Handler = Asked.say, asked: list[Asked] | None = None, *, early: bool = False
+        self,
+        handle: Handler = ReceivedRequest.respond,
+        asked: list[ReceivedRequest] | None = None,
+        *,
+        early: bool = False,
     ) -> Iterator[Origin]:
         """Run a backend. With `early`, requests are handled before their bodies arrive."""
 
-        def note(one: Asked) -> None:
+        def note(one: ReceivedRequest) -> None:
             if asked is not None:
                 asked.append(one)
             handle(one)
@@ -359,23 +363,23 @@ class Ends:
             yield origin
 
     @contextmanager
-    def meet(
+    def run_proxy(
         self,
-        handle: Handler = Asked.say,
+        handle: Handler = ReceivedRequest.respond,
         *,
         early: bool = False,
         upstream: Upstream | None = None,
         **more: Any,
-    ) -> Iterator[Between]:
+    ) -> Iterator[ProxySetup]:
         """Run a backend that calls `handle` for each request, behind a proxy."""
-        asked: list[Asked] = []
+        asked: list[ReceivedRequest] = []
         with (
             self.origin(handle, asked, early=early) as origin,
             Proxy([origin], upstream=self.upstream(upstream), **more) as proxy,
         ):
-            yield Between(proxy, origin, self, asked)
+            yield ProxySetup(proxy, origin, self, asked)
 
 
 pairs = pytest.mark.parametrize(
-    "ends", [Ends(client, backend) for client in CLIENTS for backend in BACKENDS], ids=str
+    "ends", [ProtocolPair(client, backend) for client in CLIENTS for backend in BACKENDS], ids=str
 )

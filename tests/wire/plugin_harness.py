@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from lb.model import Endpoint, Listener, PluginCode, PluginUse, Route, Upstream
-from lb.plugin.loader import digest_of
+from lb.plugin.loader import source_digest
 from wire.harness import LISTENER, Origin, Proxy, until
 
 HEAD = """
@@ -52,11 +52,11 @@ def install(
             for each in proxy._plans.routes
         ),
         code=tuple(
-            PluginCode(name, digest_of(source), f"{name}.py", name)
+            PluginCode(name, source_digest(source), f"{name}.py", name)
             for name, source in sources.items()
         ),
     )
-    by_digest = {digest_of(source): source for source in sources.values()} | dict(more or {})
+    by_digest = {source_digest(source): source for source in sources.values()} | dict(more or {})
     proxy.call(
         lambda: proxy.server.config.install(plans, None, None, None, None, by_digest),
     )
@@ -64,12 +64,12 @@ def install(
 
 def plugin(proxy: Proxy, name: str = "one") -> Any:
     """Return the active instance of a plugin."""
-    lives = proxy.server.config.plugins._lives.values()
+    lives = proxy.server.config.plugins._plugins.values()
     return next(live.plugin for live in lives if live.name == name)
 
 
 @contextmanager
-def hooked(
+def proxy_with_hooks(
     origins: Iterable[Origin | Endpoint],
     plugins: dict[str, str],
     on_error: str = "closed",
@@ -84,5 +84,5 @@ def hooked(
         until(lambda: proxy.running == 0, "no exchange left")
         known = proxy.server.config.plugins
         chains = [chain for chain in known._chains.values() if chain is not None]
-        assert proxy.call(lambda: sum(chain.running for chain in chains)) == 0
+        assert proxy.call(lambda: sum(chain.in_flight for chain in chains)) == 0
         until(lambda: proxy.call(lambda: len(known._retired)) == 0, "no chain left")

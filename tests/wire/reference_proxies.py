@@ -69,7 +69,7 @@ def nginx(folder: Path, backend: str, locations: str | None = None) -> Iterator[
     [port] = free_ports(1)
     folder.mkdir(exist_ok=True)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    folders = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    directories = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     (folder / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off;
 worker_processes 1;
@@ -77,7 +77,7 @@ pid {folder}/nginx.pid;
 error_log {folder}/error.log;
 events {{ worker_connections 128; }}
 http {{
-  {folders}
+  {directories}
   access_log off;
   client_header_timeout {WAIT_S * 1000:.0f}ms;
   client_body_timeout {WAIT_S * 1000:.0f}ms;

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lb.model import AccessLog, Endpoint
-from wire.harness import Origin, Proxy, answering, response
+from wire.harness import Origin, Proxy, response, response_script
 
 CHUNKED = (
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
@@ -36,7 +36,7 @@ def test_combined_format_logs_the_body_size(
     tmp_path: Path, answer: bytes, method: bytes, size: int | None
 ) -> None:
     path = tmp_path / "access.log"
-    script = answering(answer) if answer else lambda *_: None
+    script = response_script(answer) if answer else lambda *_: None
     with Origin(script) as origin, Proxy([origin]) as proxy:
         proxy.install(replace(proxy._plans, access_log=AccessLog(str(path), "combined")))
         got = ask(proxy, method)
@@ -60,7 +60,7 @@ def test_record_of_a_failed_request_has_no_cookies(tmp_path: Path) -> None:
 def test_log_identifies_the_endpoint_of_each_attempt(tmp_path: Path) -> None:
     """The name of a Kubernetes service, for example, does not identify the failing pod."""
     log = AccessLog(str(tmp_path / "log"))
-    with Origin(answering(response())) as one, Origin(answering(response())) as other:
+    with Origin(response_script(response())) as one, Origin(response_script(response())) as other:
         service = [Endpoint("shop", each.address) for each in (one, other)]
         with Proxy(service) as proxy:
             proxy.install(replace(proxy._plans, access_log=log))

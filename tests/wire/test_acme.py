@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wire.harness import Origin, Proxy, answering, response
+from wire.harness import Origin, Proxy, response, response_script
 
 TOKEN = 43 * b"a"
 
@@ -26,7 +26,7 @@ TOKEN = 43 * b"a"
 def test_only_challenges_for_acme_hosts_are_handled(
     method: bytes, path: bytes, host: bytes, ours: bool
 ) -> None:
-    with Origin(answering(response(b"its own"))) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response(b"its own"))) as origin, Proxy([origin]) as proxy:
 
         def order() -> None:
             config = proxy.server.config

@@ -24,8 +24,8 @@ from lb.model import (
     UpstreamTimeouts,
 )
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
-from wire.peers import PATIENT, Asked, Ends, leave, pairs
-from wire.plugin_harness import hooked, plugin
+from wire.peers import PATIENT, ProtocolPair, ReceivedRequest, pairs, reset_connection
+from wire.plugin_harness import plugin, proxy_with_hooks
 
 pytestmark = pairs
 BIG = bytes(range(256)) * 4000
@@ -38,11 +38,11 @@ def length(body: bytes) -> tuple[bytes, bytes]:
 # --- Requests -------------------------------------------------------------------------------------
 
 
-def test_request_and_response_are_forwarded(ends: Ends) -> None:
-    def handle(asked: Asked) -> None:
-        asked.say(b"hello", (b"x-y", b"1"))
+def test_request_and_response_are_forwarded(ends: ProtocolPair) -> None:
+    def handle(asked: ReceivedRequest) -> None:
+        asked.respond(b"hello", (b"x-y", b"1"))
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         answer = client.ask(b"/a%2fb?x=1", (b"x-a", b"1"))
 
     assert (answer.status, answer.body, answer.ended) == (200, b"hello", True)
@@ -53,9 +53,9 @@ def test_request_and_response_are_forwarded(ends: Ends) -> None:
     assert (asked.all(b"host"), asked.all(b"x-a")) == ([b"a.example"], [b"1"])
 
 
-def test_client_supplied_forwarding_headers_are_replaced(ends: Ends) -> None:
+def test_client_supplied_forwarding_headers_are_replaced(ends: ProtocolPair) -> None:
     lies = [(b"x-forwarded-for", b"6.6.6.6"), (b"x-real-ip", b"6.6.6.6"), (b"forwarded", b"for=6")]
-    with ends.meet() as between, between.client() as client:
+    with ends.run_proxy() as between, between.client() as client:
         client.ask(b"/", *lies, (b"proxy", b"http://6.6.6.6"), (b"x-forwarded-proto", b"https"))
 
     [asked] = between.asked
@@ -66,9 +66,12 @@ def test_client_supplied_forwarding_headers_are_replaced(ends: Ends) -> None:
     assert asked.all(b"via")[0].endswith(b" lb-00000000")
 
 
-def test_repeated_headers_stay_separate_and_in_order(ends: Ends) -> None:
+def test_repeated_headers_stay_separate_and_in_order(ends: ProtocolPair) -> None:
     cookies = [(b"set-cookie", b"a=1"), (b"x-y", b"1"), (b"set-cookie", b"b=2; Path=/")]
-    with ends.meet(lambda asked: asked.say(b"", *cookies)) as between, between.client() as client:
+    with (
+        ends.run_proxy(lambda asked: asked.respond(b"", *cookies)) as between,
+        between.client() as client,
+    ):
         answer = client.ask(b"/", (b"x-a", b"1"), (b"x-b", b"2"), (b"x-a", b"3"))
 
     assert [each for each in answer.lines if each in cookies] == cookies
@@ -77,8 +80,8 @@ def test_repeated_headers_stay_separate_and_in_order(ends: Ends) -> None:
 
 @pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
 @pytest.mark.parametrize("body", [b"", b"x", BIG], ids=len)
-def test_uploads(ends: Ends, body: bytes, told: bool) -> None:
-    with ends.meet() as between, between.client() as client:
+def test_uploads(ends: ProtocolPair, body: bytes, told: bool) -> None:
+    with ends.run_proxy() as between, between.client() as client:
         for _ in range(2):
             more = [length(body)] if told else []
             assert client.ask(b"/", *more, method=b"POST", body=body).body == b"ok"
@@ -87,9 +90,9 @@ def test_uploads(ends: Ends, body: bytes, told: bool) -> None:
     assert not told or between.asked[0].all(b"content-length") == [b"%d" % len(body)]
 
 
-def test_host_header_setting_replaces_the_host(ends: Ends) -> None:
+def test_host_header_setting_replaces_the_host(ends: ProtocolPair) -> None:
     upstream = Upstream("app", host_header="fixed.example", timeouts=PATIENT)
-    with ends.meet(upstream=upstream) as between, between.client() as client:
+    with ends.run_proxy(upstream=upstream) as between, between.client() as client:
         client.ask()
 
     assert between.asked[0].all(b"host") == [b"fixed.example"]
@@ -101,64 +104,64 @@ def test_host_header_setting_replaces_the_host(ends: Ends) -> None:
 
 @pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
 @pytest.mark.parametrize("body", [b"", b"x", BIG], ids=len)
-def test_downloads(ends: Ends, body: bytes, told: bool) -> None:
-    def handle(asked: Asked) -> None:
+def test_downloads(ends: ProtocolPair, body: bytes, told: bool) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         asked.begin(200, *([length(body)] if told else []))
         asked.write(body)
         asked.finish()
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         answers = [client.ask() for _ in range(2)]
 
     assert [(each.body == body, each.ended) for each in answers] == [(True, True)] * 2
 
 
 @pytest.mark.parametrize(("method", "status"), [(b"HEAD", 200), (b"GET", 204), (b"GET", 304)])
-def test_responses_without_a_body(ends: Ends, method: bytes, status: int) -> None:
-    def handle(asked: Asked) -> None:
+def test_responses_without_a_body(ends: ProtocolPair, method: bytes, status: int) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         asked.begin(status, *([length(b"hello")] if method == b"HEAD" else []))
         asked.finish()
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         answers = [client.ask(method=method) for _ in range(3)]
 
     assert {(each.status, each.body, each.ended) for each in answers} == {(status, b"", True)}
     assert answers[0].fields.get(b"content-length") == (b"5" if method == b"HEAD" else None)
 
 
-def test_early_hints_precede_the_response(ends: Ends) -> None:
-    def handle(asked: Asked) -> None:
+def test_early_hints_precede_the_response(ends: ProtocolPair) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         asked.interim(103, (b"link", b"</a>"))
-        asked.say()
+        asked.respond()
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         answer = client.ask()
 
     assert (answer.interim, answer.status, answer.body) == ([103], 200, b"ok")
 
 
-def test_announced_trailers_are_forwarded(ends: Ends) -> None:
-    def handle(asked: Asked) -> None:
+def test_announced_trailers_are_forwarded(ends: ProtocolPair) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         asked.begin(200, (b"trailer", b"x-sum"))
         asked.write(b"hello")
         asked.finish((b"x-sum", b"7"))
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         answer = client.ask(b"/", (b"te", b"trailers"))
 
     assert (answer.body, answer.trailers) == (b"hello", {b"x-sum": b"7"})
 
 
 @pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
-def test_truncated_response_does_not_look_complete(ends: Ends, told: bool) -> None:
-    def handle(asked: Asked) -> None:
+def test_truncated_response_does_not_look_complete(ends: ProtocolPair, told: bool) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         if asked.path == b"/whole":
-            return asked.say()
+            return asked.respond()
         asked.begin(200, *([length(b"hello")] if told else []))
         asked.write(b"he")
         return asked.abandon()
 
-    with ends.meet(handle) as between:
+    with ends.run_proxy(handle) as between:
         with between.client() as client:
             answer = client.ask()
         with between.client() as client:
@@ -169,11 +172,11 @@ def test_truncated_response_does_not_look_complete(ends: Ends, told: bool) -> No
     assert b"he".startswith(answer.body)
 
 
-def test_response_may_arrive_before_the_upload_ends(ends: Ends) -> None:
-    def handle(asked: Asked) -> None:
-        asked.say(b"no", status=401)
+def test_response_may_arrive_before_the_upload_ends(ends: ProtocolPair) -> None:
+    def handle(asked: ReceivedRequest) -> None:
+        asked.respond(b"no", status=401)
 
-    with ends.meet(handle, early=True) as between, between.client() as client:
+    with ends.run_proxy(handle, early=True) as between, between.client() as client:
         stream = client.send(b"/", length(BIG), method=b"POST", end=False)
         client.send_body(stream, BIG[:100_000], end=False)
         answer = client.wait(stream)
@@ -184,15 +187,18 @@ def test_response_may_arrive_before_the_upload_ends(ends: Ends) -> None:
 # --- Connections ----------------------------------------------------------------------------------
 
 
-def test_backend_connection_is_reused(ends: Ends) -> None:
-    with ends.meet() as between, between.client() as client:
+def test_backend_connection_is_reused(ends: ProtocolPair) -> None:
+    with ends.run_proxy() as between, between.client() as client:
         assert {client.ask().body for _ in range(20)} == {b"ok"}
         assert len(between.origin.connections) == 1
 
 
-def test_concurrent_requests_get_their_own_responses(ends: Ends) -> None:
+def test_concurrent_requests_get_their_own_responses(ends: ProtocolPair) -> None:
     """HTTP/2 uses one connection; HTTP/1.1 uses one per request."""
-    with ends.meet(lambda asked: asked.say(asked.path * 1000)) as between, ExitStack() as stack:
+    with (
+        ends.run_proxy(lambda asked: asked.respond(asked.path * 1000)) as between,
+        ExitStack() as stack,
+    ):
         count = 20 if ends.client == "h1" else 1
         clients = [between.client() for _ in range(count)] * (20 // count)
         for each in clients:
@@ -201,31 +207,31 @@ def test_concurrent_requests_get_their_own_responses(ends: Ends) -> None:
         assert all(each.wait(stream).body == path * 1000 for each, stream, path in sent)
 
 
-def test_client_disconnect_aborts_its_request(ends: Ends) -> None:
+def test_client_disconnect_aborts_its_request(ends: ProtocolPair) -> None:
     arrived, go = threading.Event(), threading.Event()
 
-    def handle(_: Asked) -> None:
+    def handle(_: ReceivedRequest) -> None:
         arrived.set()
         go.wait(DEADLINE_S)
 
-    with ends.meet(handle) as between:
+    with ends.run_proxy(handle) as between:
         with between.client() as client:
             client.send()
             assert arrived.wait(DEADLINE_S)
-            leave(client)
+            reset_connection(client)
         until(lambda: not between.proxy.running, "the request's end")
         until(lambda: not between.proxy.clients, "the connection's")
         go.set()
 
 
-def test_draining_lets_active_requests_finish(ends: Ends) -> None:
+def test_draining_lets_active_requests_finish(ends: ProtocolPair) -> None:
     go = threading.Event()
 
-    def handle(asked: Asked) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         go.wait(DEADLINE_S)
-        asked.say(b"whole")
+        asked.respond(b"whole")
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         stream = client.send()
         until(lambda: between.asked, "a request that runs")
         between.proxy.call(lambda: [each.drain() for each in between.proxy.server.clients])
@@ -240,14 +246,14 @@ def test_draining_lets_active_requests_finish(ends: Ends) -> None:
     ("method", "status", "tries"), [(b"GET", 200, 2), (b"PUT", 200, 2), (b"POST", 502, 1)]
 )
 def test_only_idempotent_requests_are_retried(
-    ends: Ends, method: bytes, status: int, tries: int
+    ends: ProtocolPair, method: bytes, status: int, tries: int
 ) -> None:
-    def handle(asked: Asked) -> None:
+    def handle(asked: ReceivedRequest) -> None:
         if len(between.asked) == 1:
             return asked.abandon()
-        return asked.say()
+        return asked.respond()
 
-    with ends.meet(handle) as between, between.client() as client:
+    with ends.run_proxy(handle) as between, between.client() as client:
         body = None if method == b"GET" else b"abc"
         answer = client.ask(method=method, body=body)
 
@@ -255,26 +261,26 @@ def test_only_idempotent_requests_are_retried(
     assert {each.body for each in between.asked} == {body or b""}
 
 
-def test_retryable_status_is_retried_on_another_backend(ends: Ends) -> None:
+def test_retryable_status_is_retried_on_another_backend(ends: ProtocolPair) -> None:
     upstream = Upstream("app", timeouts=PATIENT, retries=Retries(statuses=(503,)))
-    asked: list[Asked] = []
+    asked: list[ReceivedRequest] = []
 
-    def handle(one: Asked) -> None:
-        one.say(status=503 if len(asked) == 1 else 200)
+    def handle(one: ReceivedRequest) -> None:
+        one.respond(status=503 if len(asked) == 1 else 200)
 
     with (
         ends.origin(handle, asked) as one,
         ends.origin(handle, asked) as two,
         Proxy([one, two], upstream=ends.upstream(upstream)) as proxy,
-        ends.visit(proxy) as client,
+        ends.connect_client(proxy) as client,
     ):
         assert client.ask().status == 200
 
     assert len(asked) == 2
 
 
-def test_unreachable_backend_causes_502_or_503(ends: Ends) -> None:
-    with ends.meet() as between, between.client() as client:
+def test_unreachable_backend_causes_502_or_503(ends: ProtocolPair) -> None:
+    with ends.run_proxy() as between, between.client() as client:
         between.proxy.install(endpoints=[Endpoint("127.0.0.1:1", "127.0.0.1:1")])
         answer = client.ask()
 
@@ -282,14 +288,14 @@ def test_unreachable_backend_causes_502_or_503(ends: Ends) -> None:
     assert b"error=" in answer.fields[b"proxy-status"]
 
 
-def test_unresponsive_backend_causes_504(ends: Ends) -> None:
+def test_unresponsive_backend_causes_504(ends: ProtocolPair) -> None:
     given_up = threading.Event()
     upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.3))
 
-    def handle(_: Asked) -> None:
+    def handle(_: ReceivedRequest) -> None:
         given_up.wait(DEADLINE_S)
 
-    with ends.meet(handle, upstream=upstream) as between, between.client() as client:
+    with ends.run_proxy(handle, upstream=upstream) as between, between.client() as client:
         assert client.ask().status == 504
         given_up.set()
 
@@ -297,13 +303,13 @@ def test_unresponsive_backend_causes_504(ends: Ends) -> None:
 # --- Routes, limits and plugins -------------------------------------------------------------------
 
 
-def test_responses_generated_by_routes_and_limits(ends: Ends) -> None:
+def test_responses_generated_by_routes_and_limits(ends: ProtocolPair) -> None:
     listener = replace(LISTENER, upstream=None, limits=ListenerLimits(header_size=8000))
     routes = [
         Route("old", path="/old", respond=Respond(308, "https://new.example/")),
         Route("form", path="/form", methods=("POST",), upstream="app", body_max=10),
     ]
-    with ends.meet(listener=listener, routes=routes) as between:
+    with ends.run_proxy(listener=listener, routes=routes) as between:
 
         def status(path: bytes, *more: tuple[bytes, bytes], body: bytes | None = None) -> int:
             with between.client() as client:
@@ -319,10 +325,10 @@ def test_responses_generated_by_routes_and_limits(ends: Ends) -> None:
         assert status(b"/form", body=b"a") == 200
 
 
-def test_reload_switches_to_the_new_backend(ends: Ends) -> None:
+def test_reload_switches_to_the_new_backend(ends: ProtocolPair) -> None:
     with (
-        ends.origin(lambda asked: asked.say(b"two")) as two,
-        ends.meet(lambda asked: asked.say(b"one")) as between,
+        ends.origin(lambda asked: asked.respond(b"two")) as two,
+        ends.run_proxy(lambda asked: asked.respond(b"one")) as between,
         between.client() as client,
     ):
         assert client.ask().body == b"one"
@@ -330,7 +336,7 @@ def test_reload_switches_to_the_new_backend(ends: Ends) -> None:
         assert client.ask().body == b"two"
 
 
-def test_plugins_change_headers_and_bodies(ends: Ends) -> None:
+def test_plugins_change_headers_and_bodies(ends: ProtocolPair) -> None:
     hooks = """
     class Upper:
         def chunk(self, data): return data.upper()
@@ -344,11 +350,11 @@ def test_plugins_change_headers_and_bodies(ends: Ends) -> None:
         res.headers.set("X-Two", "2")
         res.transform_body(self.Upper())
     """
-    asked: list[Asked] = []
+    asked: list[ReceivedRequest] = []
     with (
         ends.origin(asked=asked) as origin,
-        hooked([origin], {"one": hooks}, upstream=ends.upstream()) as proxy,
-        ends.visit(proxy) as client,
+        proxy_with_hooks([origin], {"one": hooks}, upstream=ends.upstream()) as proxy,
+        ends.connect_client(proxy) as client,
     ):
         refused = client.ask(b"/no")
         answer = client.ask(method=b"POST", body=b"abc")
@@ -358,7 +364,7 @@ def test_plugins_change_headers_and_bodies(ends: Ends) -> None:
     assert [(each.all(b"x-one"), each.body) for each in asked] == [([b"1"], b"ABC!")]
 
 
-def test_plugins_are_notified_of_each_outcome(ends: Ends) -> None:
+def test_plugins_are_notified_of_each_outcome(ends: ProtocolPair) -> None:
     hooks = """
     def start(self):
         self.ends, self.waits = [], False
@@ -371,22 +377,24 @@ def test_plugins_are_notified_of_each_outcome(ends: Ends) -> None:
     """
     with (
         ends.origin() as origin,
-        hooked([origin], {"one": hooks}, upstream=ends.upstream()) as proxy,
+        proxy_with_hooks([origin], {"one": hooks}, upstream=ends.upstream()) as proxy,
     ):
-        with ends.visit(proxy) as client:
+        with ends.connect_client(proxy) as client:
             client.send(b"/waits")
             until(lambda: plugin(proxy).waits, "a request that waits")
-            leave(client)
-        with ends.visit(proxy) as client:
+            reset_connection(client)
+        with ends.connect_client(proxy) as client:
             assert client.ask().body == b"ok"
         found = until(lambda: len(plugin(proxy).ends) == 2 and plugin(proxy).ends, "both ends")
 
     assert sorted(found) == [("/", 200, "ok"), ("/waits", 499, "client_closed")]
 
 
-def test_access_log_has_the_same_fields_for_all_protocols(ends: Ends, tmp_path: Path) -> None:
+def test_access_log_has_the_same_fields_for_all_protocols(
+    ends: ProtocolPair, tmp_path: Path
+) -> None:
     log = tmp_path / "log"
-    with ends.meet(log=str(log)) as between:
+    with ends.run_proxy(log=str(log)) as between:
         with between.client() as client:
             client.ask(b"/a", length(b"abc"), method=b"POST", body=b"abc")
         line = json.loads(until(lambda: log.exists() and log.read_text(), "a line"))

@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from lb.model import Buffer, Retries, Upstream
-from lb.proxy.bodies.buffer_store import Amount
+from lb.proxy.bodies.buffer_store import ByteCounts
 from wire.harness import (
     GET,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.plugin_harness import install, plugin
@@ -39,7 +39,7 @@ def buffered(buffer: Buffer, attempts: int = 2) -> Upstream:
 def held(proxy: Proxy) -> int:
     """Return the number of buffered bytes plus the number of buffer files."""
     space = proxy.server.worker.buffers
-    return space.held.memory + space.held.disk + space.files
+    return space.used.memory + space.used.disk + space.files
 
 
 # --- Uploads --------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ def test_upload_is_forwarded_only_once_complete(buffer: Buffer, chunked: bool) -
     framing = b"Transfer-Encoding: chunked" if chunked else b"Content-Length: %d" % len(BIG)
     data = b"%x\r\n%b\r\n0\r\n\r\n" % (len(BIG), BIG) if chunked else BIG
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=buffered(buffer)) as proxy,
         proxy.connect() as sock,
     ):
@@ -72,7 +72,7 @@ def test_upload_is_forwarded_only_once_complete(buffer: Buffer, chunked: bool) -
 def test_upload_larger_than_the_buffer_is_streamed(buffer: Buffer) -> None:
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(BIG)
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=buffered(buffer)) as proxy,
         proxy.connect() as sock,
     ):
@@ -87,7 +87,7 @@ def test_upload_larger_than_the_buffer_is_streamed(buffer: Buffer) -> None:
 def test_upload_with_expect_100_continue_is_buffered() -> None:
     """The proxy sends 100 Continue itself, so that the backend gets the body without delay."""
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=buffered(MEMORY)) as proxy,
         proxy.connect() as sock,
     ):
@@ -109,7 +109,7 @@ def test_buffered_upload_can_be_retried(buffer: Buffer) -> None:
 
     with (
         Origin(fail) as first,
-        Origin(answering(response())) as second,
+        Origin(response_script(response())) as second,
         Proxy([first, second], upstream=buffered(buffer)) as proxy,
     ):
         for _ in range(2):  # One of the two requests reaches the failing backend.
@@ -130,7 +130,9 @@ def in_chunks(connection: Connection, number: int) -> None:
 
 
 @pytest.mark.parametrize("buffer", [MEMORY, DISK], ids=["memory", "disk"])
-@pytest.mark.parametrize("script", [answering(response(BIG)), in_chunks], ids=["length", "chunks"])
+@pytest.mark.parametrize(
+    "script", [response_script(response(BIG)), in_chunks], ids=["length", "chunks"]
+)
 def test_buffered_download_releases_the_backend_before_it_is_read(
     buffer: Buffer, script: Callable[[Connection, int], None]
 ) -> None:
@@ -142,7 +144,7 @@ def test_buffered_download_releases_the_backend_before_it_is_read(
     ):
         sock.sendall(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
         until(lambda: proxy.idle == 1, "the backend's connection back in its pool")
-        assert proxy.clogged
+        assert proxy.is_write_blocked
         answer = read_all(sock)
         head, _, body = answer.partition(b"\r\n\r\n")
         if b"chunked" in head:
@@ -165,7 +167,7 @@ def unchunked(data: bytes) -> bytes:
 @pytest.mark.parametrize("buffer", [SMALL, SMALL_ON_DISK], ids=["memory", "disk"])
 def test_download_larger_than_the_buffer_uses_backpressure(buffer: Buffer) -> None:
     with (
-        Origin(answering(response(BIG))) as origin,
+        Origin(response_script(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(buffer), narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
@@ -181,19 +183,19 @@ def test_download_larger_than_the_buffer_uses_backpressure(buffer: Buffer) -> No
 )
 def test_streaming_responses_are_not_buffered(field: bytes) -> None:
     with (
-        Origin(answering(response(BIG, field))) as origin,
+        Origin(response_script(response(BIG, field))) as origin,
         Proxy([origin], upstream=buffered(MEMORY), narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(GET)
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         assert held(proxy) == 0
         assert read_response(sock)[1] == BIG
 
 
 def test_client_disconnect_frees_the_buffer() -> None:
     with (
-        Origin(answering(response(BIG))) as origin,
+        Origin(response_script(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(DISK), narrow=True) as proxy,
     ):
         with proxy.connect_slowly() as sock:
@@ -207,7 +209,7 @@ def test_bodies_are_streamed_if_the_disk_is_unavailable(monkeypatch: pytest.Monk
     monkeypatch.setenv("TMPDIR", "/nowhere")
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(BIG)
     with (
-        Origin(answering(response(BIG))) as origin,
+        Origin(response_script(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(DISK), narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
@@ -226,19 +228,19 @@ def test_body_received_during_an_async_hook_releases_its_memory() -> None:
                 await asyncio.sleep(0)
     """
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=buffered(MEMORY)) as proxy,
         proxy.connect() as sock,
     ):
         install(proxy, {"one": hooks})
-        room = proxy.server.worker.room
+        room = proxy.server.worker.buffer_budget
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 50000\r\n\r\n" + b"x" * 40_000)
-        until(lambda: proxy.server.worker.room <= room - 40_000, "what comes early")
+        until(lambda: proxy.server.worker.buffer_budget <= room - 40_000, "what comes early")
         plugin(proxy).ready = True
         until(lambda: held(proxy) >= 40_000, "what was buffered")
         sock.sendall(b"x" * 10_000)
         assert read_response(sock)[1] == b"ok"
-        until(lambda: proxy.server.worker.room == room, "all room")
+        until(lambda: proxy.server.worker.buffer_budget == room, "all room")
 
 
 # --- Buffer space exhausted -----------------------------------------------------------------------
@@ -248,17 +250,17 @@ def test_body_received_during_an_async_hook_releases_its_memory() -> None:
 def full() -> Iterator[Proxy]:
     """A proxy with no buffer space left, in front of a backend with a large response."""
     with (
-        Origin(answering(response(BIG))) as origin,
+        Origin(response_script(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(MEMORY), narrow=True) as proxy,
     ):
-        proxy.server.worker.buffers.allowed = Amount(0, 0)
+        proxy.server.worker.buffers.limits = ByteCounts(0, 0)
         yield proxy
 
 
 def test_download_resumes_when_the_client_catches_up(full: Proxy) -> None:
     with full.connect_slowly() as sock:
         sock.sendall(GET)
-        until(lambda: full.clogged, "more than it takes")
+        until(lambda: full.is_write_blocked, "more than it takes")
         assert read_response(sock)[1] == BIG
 
 
@@ -273,7 +275,7 @@ def test_100_continue_is_sent_if_the_body_cannot_be_buffered(full: Proxy) -> Non
 def test_http10_client_gets_no_100_continue() -> None:
     """An HTTP/1.0 client would treat a 100 as the final response (RFC 9110 10.1.1)."""
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], upstream=buffered(MEMORY)) as proxy,
     ):
         answer = proxy.talk(EXPECTS.replace(b"HTTP/1.1", b"HTTP/1.0") + b"body")
@@ -299,11 +301,11 @@ def test_connection_with_a_partly_sent_request_is_not_reused() -> None:
         space, late = proxy.server.worker.buffers, []
         sock.sendall(head + body[:-1])
         until(lambda: held(proxy) == len(body), "all but its last octet, and a file")
-        do, space.do = space.do, lambda job, then: late.append((job, then))
+        do, space.submit = space.submit, lambda job, on_done: late.append((job, on_done))
         sock.sendall(body[-1:])
         assert read_response(sock)[1] == b"no"
         assert proxy.idle == 0
-        space.do = do
+        space.submit = do
         for job, then in late:
-            space.do(job, then)
+            space.submit(job, then)
         until(lambda: held(proxy) == 0, "nothing held")

@@ -12,25 +12,25 @@ import pytest
 
 from http2.harness import connect
 from lb.model import RouteCache
-from lb.proxy.cache.purges import Scope
+from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import (
     MINUTE,
     ROUTE,
+    age_cache,
     ask,
     body,
     caching,
-    counting,
-    crowd,
-    grow_old,
-    install_included,
+    coalesced_requests,
+    counting_script,
+    install_bundled,
 )
 from wire.harness import (
     DEADLINE_S,
     Connection,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.plugin_harness import install
@@ -39,7 +39,7 @@ from wire.plugin_harness import install
 
 
 def test_cacheable_response_is_fetched_once() -> None:
-    with caching(counting(MINUTE, b"Cache-Tag: a", b"X-More: 1")) as (proxy, origin):
+    with caching(counting_script(MINUTE, b"Cache-Tag: a", b"X-More: 1")) as (proxy, origin):
         first, second = ask(proxy), ask(proxy)
 
         assert len(origin.requests) == 1
@@ -60,7 +60,7 @@ def test_cacheable_response_is_fetched_once() -> None:
     ],
 )
 def test_uncacheable_response_is_fetched_every_time(fields: list[bytes], reason: bytes) -> None:
-    with caching(counting(*fields)) as (proxy, _):
+    with caching(counting_script(*fields)) as (proxy, _):
         assert [body(ask(proxy)) for _ in range(3)] == [b"1", b"2", b"3"]
         assert b'; fwd=miss; detail="%b"\r\n' % reason in ask(proxy)
 
@@ -92,13 +92,13 @@ def test_large_hit_respects_client_backpressure() -> None:
         assert body(ask(proxy)) == text
         with proxy.connect_slowly() as sock:
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
-            until(lambda: proxy.clogged, "a client that reads slowly")
+            until(lambda: proxy.is_write_blocked, "a client that reads slowly")
             assert body(read_all(sock)) == text
         assert len(origin.requests) == 1
 
 
 def test_variants_are_cached_separately() -> None:
-    with caching(counting(MINUTE, b"Vary: Accept-Encoding, X-Kind")) as (proxy, _):
+    with caching(counting_script(MINUTE, b"Vary: Accept-Encoding, X-Kind")) as (proxy, _):
         kinds = ["X-Kind: a", "X-Kind: b", "X-Kind: a", "X-Other: a"]
         assert [body(ask(proxy, "/", kind)) for kind in kinds] == [b"1", b"2", b"1", b"3"]
 
@@ -107,16 +107,16 @@ def test_each_origin_has_its_own_entry() -> None:
     """Many servers send CORS headers only if there is an Origin, but omit it from Vary."""
     ours, one, other = "X-Our: page", "Origin: https://one.example", "Origin: https://two.example"
     asked = [ours, one, other, ours, one, other]
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         assert [body(ask(proxy, "/", who)) for who in asked] == [b"1", b"2", b"3"] * 2
-    with caching(counting(MINUTE, b"Access-Control-Allow-Origin: *")) as (proxy, _):
+    with caching(counting_script(MINUTE, b"Access-Control-Allow-Origin: *")) as (proxy, _):
         assert [body(ask(proxy, "/", who)) for who in asked] == [b"1", b"2", b"2"] * 2
 
 
 def test_compressed_response_is_served_only_to_clients_that_accept_it() -> None:
     """Some servers, such as aiohttp, compress without sending Vary."""
     asked = ["Accept-Encoding: gzip", "Accept: */*", "Accept-Encoding: gzip"]
-    with caching(counting(MINUTE, b"Content-Encoding: gzip")) as (proxy, _):
+    with caching(counting_script(MINUTE, b"Content-Encoding: gzip")) as (proxy, _):
         assert [body(ask(proxy, "/", who)) for who in asked] == [b"1", b"2", b"1"]
 
 
@@ -129,7 +129,7 @@ def test_page_fragments_are_cached_separately_from_the_page() -> None:
         "RSC: 1",
         "Accept: application/json",
     ]
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         assert [body(ask(proxy, "/", who)) for who in asked * 2] == [
             b"%d" % each for each in range(1, 6)
         ] * 2
@@ -148,7 +148,7 @@ def test_expired_response_is_revalidated() -> None:
 
     with caching(script) as (proxy, origin):
         assert body(ask(proxy)) == b"old"
-        proxy.call(lambda: grow_old(proxy))
+        proxy.call(lambda: age_cache(proxy))
         renewed = ask(proxy)
         assert body(renewed) == b"old"
         assert b"\r\nX-New: 1\r\n" in renewed
@@ -161,7 +161,10 @@ def test_expired_response_is_revalidated() -> None:
 
 def test_concurrent_misses_share_one_fetch() -> None:
     go = threading.Event()
-    with caching(answering(response(b"x", MINUTE), go)) as (proxy, origin), crowd(proxy) as socks:
+    with (
+        caching(response_script(response(b"x", MINUTE), go)) as (proxy, origin),
+        coalesced_requests(proxy) as socks,
+    ):
         go.set()
         assert {read_response(sock)[1] for sock in socks} == {b"x"}
         assert len(origin.requests) == 1
@@ -180,7 +183,7 @@ def test_private_response_releases_all_waiters_concurrently() -> None:
             all_here.wait(DEADLINE_S)  # Respond only once all requests have arrived.
             connection.send(response(b"%d" % number, b"Cache-Control: private"))
 
-    with caching(script) as (proxy, _), crowd(proxy) as socks:
+    with caching(script) as (proxy, _), coalesced_requests(proxy) as socks:
         go.set()
         assert len({read_response(sock)[1] for sock in socks}) == 10
 
@@ -210,7 +213,7 @@ def test_waiter_takes_over_the_fetch_if_the_leader_disconnects() -> None:
             connection.send(response(b"x", MINUTE))
         connection.request()
 
-    with caching(script) as (proxy, origin), crowd(proxy) as socks:
+    with caching(script) as (proxy, origin), coalesced_requests(proxy) as socks:
         socks[0].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         socks[0].close()
         until(lambda: len(origin.requests) == 2, "the next one's request")
@@ -222,7 +225,7 @@ def test_waiter_takes_over_the_fetch_if_the_leader_disconnects() -> None:
 def test_slow_client_blocks_neither_the_backend_nor_other_clients() -> None:
     text = bytes(range(256)) * 3600
     go = threading.Event()
-    with caching(answering(response(text, MINUTE), go), memory=10**7, narrow=True) as (
+    with caching(response_script(response(text, MINUTE), go), memory=10**7, narrow=True) as (
         proxy,
         origin,
     ):
@@ -230,11 +233,11 @@ def test_slow_client_blocks_neither_the_backend_nor_other_clients() -> None:
             slow.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             until(lambda: origin.requests, "its request")
             go.set()
-            until(lambda: proxy.clogged, "a client that does not read")
+            until(lambda: proxy.is_write_blocked, "a client that does not read")
             assert [body(ask(proxy)) for _ in range(3)] == [text] * 3
             assert proxy.busy == 0
             store = proxy.server.config.cache.store
-            proxy.call(lambda: store.limit(0))
+            proxy.call(lambda: store.set_limit(0))
             assert proxy.call(lambda: store.bytes) > len(text)  # Still counted while being read.
             assert body(read_all(slow)) == text
         until(lambda: proxy.call(lambda: store.bytes) == 0, "nothing held")
@@ -249,7 +252,7 @@ def test_response_too_large_to_cache_uses_backpressure() -> None:
     with caching(answer, route, memory=10**7, narrow=True) as (proxy, _):
         with proxy.connect_slowly() as slow:
             slow.sendall(b"GET / HTTP/1.0\r\nHost: a\r\n\r\n")
-            until(lambda: proxy.clogged, "a client that does not read")
+            until(lambda: proxy.is_write_blocked, "a client that does not read")
             assert body(read_all(slow)) == text
         until(lambda: proxy.call(lambda: proxy.server.config.cache.store.bytes) == 0, "no octet")
 
@@ -258,13 +261,13 @@ def test_response_too_large_to_cache_uses_backpressure() -> None:
 
 
 def test_response_to_a_request_with_credentials_is_cached_only_if_public() -> None:
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         mine = ask(proxy, "/account/x.css", "Cookie: session=1")
         assert body(ask(proxy, "/account/x.css")) != body(mine)
         assert body(ask(proxy, "/account/x.css", "Cookie: session=1")) == b"3"
         assert body(ask(proxy, "/account/x.css", "Authorization: Basic x")) == b"4"
         assert body(ask(proxy, "/account/x.css")) == b"2"
-    with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, _):
+    with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, _):
         assert body(ask(proxy, "/", "Cookie: session=1")) == body(ask(proxy)) == b"1"
 
 
@@ -286,13 +289,13 @@ def test_requests_that_may_get_different_responses_share_no_entry(
         content = "x" if "Content-Length: 1" in fields else ""
         return body(proxy.talk(f"GET {path} HTTP/1.1\r\n{lines}\r\n{content}".encode()))
 
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         assert asked(*other) == b"1"
         assert asked(*one) == asked(*one) == b"2"
 
 
 def test_error_responses_are_not_cached() -> None:
-    with caching(counting(MINUTE, status=b"502 Bad Gateway")) as (proxy, _):
+    with caching(counting_script(MINUTE, status=b"502 Bad Gateway")) as (proxy, _):
         assert body(ask(proxy)) != body(ask(proxy))
 
 
@@ -316,7 +319,7 @@ def test_one_off_requests_do_not_evict_popular_entries() -> None:
             ask(proxy, f"/{number}")
         store = proxy.server.config.cache.store
         assert proxy.call(lambda: store.bytes) <= size * 10
-        assert proxy.call(lambda: len(store.places)) < 50
+        assert proxy.call(lambda: len(store.slots)) < 50
         assert len(origin.requests) == 41
 
 
@@ -351,24 +354,24 @@ def test_purge_also_invalidates_in_flight_fetches() -> None:
             go.wait(DEADLINE_S)
             connection.send(response(b"%d" % next(number), MINUTE, b"Cache-Tag: a, b"))
 
-    with caching(script) as (proxy, origin), crowd(proxy, 5) as socks:
+    with caching(script) as (proxy, origin), coalesced_requests(proxy, 5) as socks:
         purge = proxy.server.config.purges.add
-        proxy.call(lambda: purge([Scope(tag="b")]))
+        proxy.call(lambda: purge([PurgeScope(tag="b")]))
         go.set()
         assert [read_response(sock)[1] for sock in socks] == [b"1", b"2", b"2", b"2", b"2"]
-        proxy.call(lambda: purge([Scope(tag="c"), Scope(host="other.example")]))
+        proxy.call(lambda: purge([PurgeScope(tag="c"), PurgeScope(host="other.example")]))
         assert body(ask(proxy)) == b"2"
-        proxy.call(lambda: purge([Scope(path="=/", route="shop")]))
+        proxy.call(lambda: purge([PurgeScope(path="=/", route="shop")]))
         assert body(ask(proxy)) == b"3"
         assert len(origin.requests) == 3
 
 
 def test_stale_response_is_served_only_during_a_fetch_or_failure() -> None:
     route = replace(ROUTE, cache=RouteCache(stale=600.0))
-    with caching(counting(MINUTE), route) as (proxy, _):
+    with caching(counting_script(MINUTE), route) as (proxy, _):
         assert body(ask(proxy)) == b"1"
         assert body(ask(proxy, "/", "Cookie: a=b")) == b"2"  # This response is not shared.
-        proxy.call(lambda: grow_old(proxy, 100))
+        proxy.call(lambda: age_cache(proxy, 100))
         assert body(ask(proxy)) == b"3"
 
 
@@ -390,9 +393,9 @@ def test_stale_response_covers_backend_failure_for_the_configured_time(how: str)
         ask(proxy)
         fails.set()
         for _ in range(3):  # The first request tries the backend; later ones do not.
-            proxy.call(lambda: grow_old(proxy, 100))
+            proxy.call(lambda: age_cache(proxy, 100))
             assert body(ask(proxy)) == body(ask(proxy)) == b"good"
-        proxy.call(lambda: grow_old(proxy, 600))
+        proxy.call(lambda: age_cache(proxy, 600))
         assert b"HTTP/1.1 50" in ask(proxy)
 
 
@@ -400,7 +403,7 @@ def test_stale_response_covers_backend_failure_for_the_configured_time(how: str)
 
 
 def test_request_and_response_hooks_run_on_hits() -> None:
-    with caching(counting(MINUTE)) as (proxy, origin):
+    with caching(counting_script(MINUTE)) as (proxy, origin):
         hooks = """
             def on_request(self, req):
                 if req.headers.get("X-Barred"):
@@ -421,7 +424,7 @@ def test_request_and_response_hooks_run_on_hits() -> None:
 
 
 def test_identity_header_set_by_a_plugin_separates_entries() -> None:
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         hooks = """
             def on_request(self, req):
                 req.headers.set("X-User", "ann" if req.headers.get("X-Name") == "1" else "bob")
@@ -433,8 +436,8 @@ def test_identity_header_set_by_a_plugin_separates_entries() -> None:
 
 def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
     fields = b"Cache-Control: public, max-age=60", b"Access-Control-Allow-Origin: *"
-    with caching(counting(*fields)) as (proxy, _):
-        install_included(proxy, "cors", {"origins": ["https://a.example"]})
+    with caching(counting_script(*fields)) as (proxy, _):
+        install_bundled(proxy, "cors", {"origins": ["https://a.example"]})
         answers = [ask(proxy, "/", "Origin: https://evil.example") for _ in range(2)]
         assert [body(each) for each in answers] == [b"1", b"1"]
         assert not [each for each in answers if b"Allow-Origin" in each]
@@ -442,21 +445,21 @@ def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
 
 def test_sticky_cookie_is_not_cached() -> None:
     secret = {"secret": ["0123456789abcdef"]}
-    with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, origin):
-        install_included(proxy, "sticky", secret)
+    with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, origin):
+        install_bundled(proxy, "sticky", secret)
         first, second = ask(proxy), ask(proxy)
         assert b"Set-Cookie: lb_sticky=" in first
         assert b"fwd=miss; stored" in first  # Stored without the cookie.
         assert b"Set-Cookie" not in second or b"; hit;" in second
-        kept = proxy.server.config.cache.store.places.values()
-        assert not any(b"lb_sticky" in each.lines for place in kept for each in place.answers)
+        kept = proxy.server.config.cache.store.slots.values()
+        assert not any(b"lb_sticky" in each.lines for place in kept for each in place.entries)
         assert len(origin.requests) == 1
 
 
 def test_response_with_a_session_header_is_not_cached() -> None:
     fields = b"Cache-Control: public, max-age=60", b"X-Visit: 7"
-    with caching(counting(*fields)) as (proxy, _):
-        install_included(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
+    with caching(counting_script(*fields)) as (proxy, _):
+        install_bundled(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
         assert body(ask(proxy)) != body(ask(proxy))
         assert b'detail="the x-visit header identifies a session"' in ask(proxy)
 
@@ -472,9 +475,9 @@ def test_response_with_a_session_header_is_not_cached() -> None:
 def test_client_rejected_by_a_plugin_gets_no_cached_response(
     name: str, settings: dict[str, Any], status: bytes
 ) -> None:
-    with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, _):
+    with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, _):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
-        install_included(proxy, name, settings)
+        install_bundled(proxy, name, settings)
         ask(proxy)
         assert ask(proxy).startswith(b"HTTP/1.1 " + status)
 

@@ -11,8 +11,8 @@ from itertools import count
 import pytest
 
 from lb.proxy.cache.coalescing import WAITS_MAX
-from lb.proxy.cache.purges import Scope
-from wire.cache_harness import MINUTE, ask, caching, crowd, grow_old
+from lb.proxy.cache.purges import PurgeScope
+from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests
 from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
 
 SECOND = b"Cache-Control: max-age=1"
@@ -21,8 +21,8 @@ NOT_MODIFIED = b"HTTP/1.1 304 Not Modified\r\n" + SECOND + b"\r\n\r\n"
 
 def waiting(proxy: Proxy) -> int:
     """Return how many requests wait for another request's fetch."""
-    places = proxy.server.config.cache.store.places.values()
-    return int(proxy.call(lambda: sum(len(f.waiting) for p in places for f in p.flights.values())))
+    places = proxy.server.config.cache.store.slots.values()
+    return int(proxy.call(lambda: sum(len(f.waiting) for p in places for f in p.fetches.values())))
 
 
 def prolong_fetches(proxy: Proxy, seconds: float) -> None:
@@ -31,7 +31,7 @@ def prolong_fetches(proxy: Proxy, seconds: float) -> None:
     def backdate() -> None:
         for client in proxy.server.clients:
             for exchange in client.exchanges:
-                for stage in exchange.stages:
+                for stage in exchange.filters:
                     stage._asked -= seconds  # type: ignore[attr-defined]
                     if (kept := stage._kept) is not None:  # type: ignore[attr-defined]
                         kept.asked -= seconds
@@ -65,8 +65,8 @@ def test_waiters_get_a_response_that_is_stale_on_arrival(before: bytes, after: b
     sent = threading.Event()
     with caching(script) as (proxy, origin):
         ask(proxy)
-        grow_old(proxy)
-        with crowd(proxy, 5) as socks:
+        age_cache(proxy)
+        with coalesced_requests(proxy, 5) as socks:
             go.set()
             if before:
                 socks[0].recv(1, socket.MSG_PEEK)
@@ -129,11 +129,11 @@ def test_a_request_waits_for_a_limited_number_of_fetches(how: str) -> None:
         (go[number - 1] if number <= WAITS_MAX else together).wait(DEADLINE_S)
         connection.send(response(b"x", MINUTE, b"Connection: close"))
 
-    with caching(script) as (proxy, origin), crowd(proxy, size) as socks:
+    with caching(script) as (proxy, origin), coalesced_requests(proxy, size) as socks:
         for number in range(1, WAITS_MAX + 1):
             until(lambda n=number: (len(origin.requests), waiting(proxy)) == (n, size - n))  # type: ignore[misc]
             if how == "purged":
-                proxy.call(lambda: proxy.server.config.purges.add([Scope(route="shop")]))
+                proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(route="shop")]))
                 go[number - 1].set()
             else:
                 socks[number - 1].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1" + bytes(7))
@@ -167,6 +167,6 @@ def test_a_leader_that_does_not_read_interim_responses_releases_its_waiters() ->
         other.sendall(request)
         until(lambda: waiting(proxy))
         go.set()
-        until(lambda: proxy.clogged)
+        until(lambda: proxy.is_write_blocked)
         assert not waiting(proxy)
         assert read_response(other)[1] == b"x"

@@ -71,10 +71,10 @@ def test_responses_are_never_mixed_up_and_nothing_leaks(seed: int) -> None:
         until(lambda: not (proxy.clients or proxy.running), "the end of all")
 
         store = proxy.server.config.cache.store
-        places = tuple(store.places.values())
-        kept = [each for place in places for each in place.answers]
+        places = tuple(store.slots.values())
+        kept = [each for place in places for each in place.entries]
         # Allow the proxy's 5xx pages.
         assert not [each for each in strange if each and each[:2] != b"50"]
         assert store.bytes == sum(each.size for each in kept) <= store.bytes_max
         assert not any(each.readers for each in kept)
-        assert not any(place.flights for place in places)
+        assert not any(place.fetches for place in places)

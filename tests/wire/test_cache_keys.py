@@ -12,10 +12,10 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import Event, RequestReceived
 
-from http2.harness import connect, speaking
+from http2.harness import connect, h2_script
 from lb.model import Upstream
 from lb.net.tls import HTTP2
-from wire.cache_harness import MINUTE, ask, body, caching, counting, grow_old
+from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script
 from wire.harness import LISTENER, Connection, Proxy, response
 from wire.plugin_harness import install
 
@@ -111,7 +111,7 @@ def test_a_hit_is_what_the_backend_would_have_returned(
     """Requests share a URL at random. Each hit is compared with a miss for an unused URL."""
     rng, numbers, hits = Random(1), count(), 0
     listener = replace(LISTENER, trusted_proxies=("127.0.0.0/8",) if trusted else ())
-    script = speaking(http2_backend) if upstream.protocol == HTTP2 else http1_backend
+    script = h2_script(http2_backend) if upstream.protocol == HTTP2 else http1_backend
     with caching(script, memory=10**7, upstream=upstream, listener=listener) as (proxy, _):
         if plugin:
             install(proxy, {"rewrites": REWRITES})
@@ -146,7 +146,9 @@ def test_a_hit_is_what_the_backend_would_have_returned(
 def test_requests_that_differ_for_the_backend_share_no_entry_without_vary(
     first: list[str], second: list[str]
 ) -> None:
-    with caching(counting(MINUTE), upstream=Upstream("app", underscores_in_headers=True)) as (
+    with caching(
+        counting_script(MINUTE), upstream=Upstream("app", underscores_in_headers=True)
+    ) as (
         proxy,
         _,
     ):
@@ -159,7 +161,7 @@ def test_a_keyed_header_that_a_plugin_sets_separates_public_responses() -> None:
         if req.headers.get("x-part"):
             req.headers.set("HX-Request", "true")
     """
-    with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, _):
+    with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, _):
         install(proxy, {"parts": hooks})
         assert body(ask(proxy, "/", "X-Part: 1")) == b"1"
         assert body(ask(proxy)) == b"2"
@@ -173,7 +175,7 @@ def test_a_hit_ignores_a_range_that_would_not_be_forwarded() -> None:
 
 
 def test_a_new_upstream_host_gets_new_entries() -> None:
-    with caching(counting(MINUTE), upstream=Upstream("app", host_header="one.example")) as (
+    with caching(counting_script(MINUTE), upstream=Upstream("app", host_header="one.example")) as (
         proxy,
         _,
     ):
@@ -196,13 +198,13 @@ def test_a_304_can_add_a_header_to_vary() -> None:
 
     with caching(script) as (proxy, _):
         ask(proxy)
-        grow_old(proxy)
+        age_cache(proxy)
         assert body(ask(proxy)) == b"en"
         assert body(ask(proxy, "/", "X-Lang: de")) == b"de"
 
 
 def test_unused_variants_are_evicted_before_used_ones() -> None:
-    with caching(counting(MINUTE, b"Vary: Accept-Encoding")) as (proxy, _):
+    with caching(counting_script(MINUTE, b"Vary: Accept-Encoding")) as (proxy, _):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
         for number in range(20):
             ask(proxy, "/", f"Accept-Encoding: x{number}")

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from lb.model import RouteCache
-from lb.proxy.cache.store import PLACES_BYTES_MAX, CacheStore, Key
-from wire.cache_harness import MINUTE, ROUTE, ask, body, caching, grow_old
+from lb.proxy.cache.store import EMPTY_SLOTS_BYTES_MAX, CacheKey, CacheStore
+from wire.cache_harness import MINUTE, ROUTE, age_cache, ask, body, caching
 from wire.harness import LISTENER, Connection, read_response, response
 from wire.plugin_harness import install
 
@@ -104,7 +104,7 @@ def test_response_replaced_by_a_plugin_is_the_only_one_sent() -> None:
     ):
         install(proxy, {"one": hooks})
         ask(proxy)
-        grow_old(proxy, 100)
+        age_cache(proxy, 100)
         answer = ask(proxy)
         assert (answer.count(b"HTTP/1.1"), answer[9:12]) == (1, b"502")
 
@@ -120,7 +120,7 @@ def test_response_that_times_out_during_a_hook_is_not_cached() -> None:
     with caching(script, replace(ROUTE, timeout=0.3)) as (proxy, _):
         install(proxy, {"one": hooks})
         ask(proxy)
-        grow_old(proxy, 100)
+        age_cache(proxy, 100)
         answer = ask(proxy)
         assert (answer.count(b"HTTP/1.1"), answer[9:12]) == (1, b"504")
         assert body(ask(proxy)) == b"3"
@@ -133,7 +133,7 @@ def test_stale_response_is_complete_if_the_backend_error_is_truncated() -> None:
 
     with caching(numbered(die)) as (proxy, _), proxy.connect() as sock:
         ask(proxy)
-        grow_old(proxy, 100)
+        age_cache(proxy, 100)
         for _ in range(2):  # The connection stays open.
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             assert read_response(sock)[1] == b"1"
@@ -175,12 +175,12 @@ def test_event_streams_are_not_coalesced() -> None:
 
 
 def test_memory_for_long_cache_keys_is_limited() -> None:
-    def key(number: int) -> Key:
+    def key(number: int) -> CacheKey:
         target = b"/%d?" % number + b"x" * 50_000
         return "shop", "app", b"http", b"a", target, None, b"", False
 
     store = CacheStore()
     for number in range(1000):
-        store.settle(store.place(key(number)))
-    assert sum(len(each[4]) for each in store.places) <= PLACES_BYTES_MAX
-    assert store._empty_bytes == sum(place.size for place in store.places.values())
+        store.release_slot(store.get_slot(key(number)))
+    assert sum(len(each[4]) for each in store.slots) <= EMPTY_SLOTS_BYTES_MAX
+    assert store._empty_bytes == sum(place.size for place in store.slots.values())

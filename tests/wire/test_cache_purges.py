@@ -6,19 +6,19 @@ import threading
 
 import pytest
 
-from lb.proxy.cache.purges import Scope
-from wire.cache_harness import MINUTE, ask, body, caching, counting
+from lb.proxy.cache.purges import PurgeScope
+from wire.cache_harness import MINUTE, ask, body, caching, counting_script
 from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 
 
 def purge(proxy: Proxy, **said: str) -> None:
-    proxy.call(lambda: proxy.server.config.purges.add([Scope(**said)]))
+    proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(**said)]))
 
 
 def test_purge_invalidates_only_matching_entries() -> None:
-    with caching(counting(MINUTE, b'Cache-Tag: a, b\r\nCache-Groups: "c d"')) as (proxy, _):
+    with caching(counting_script(MINUTE, b'Cache-Tag: a, b\r\nCache-Groups: "c d"')) as (proxy, _):
 
         def shown() -> list[bytes]:
             return [body(ask(proxy, path)) for path in ("/x", "/y/z")]
@@ -36,7 +36,7 @@ def test_purge_invalidates_only_matching_entries() -> None:
 
 @pytest.mark.parametrize("host", ["a.example", "A.example:8080", "a.example."])
 def test_host_purge_ignores_case_port_and_trailing_dot(host: str) -> None:
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         assert body(ask(proxy, host=host)) == body(ask(proxy, host=host)) == b"1"
         purge(proxy, host="*.example")
         assert body(ask(proxy, host=host)) == b"2"
@@ -54,13 +54,13 @@ def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:
             connection.send(response(b"old" if first else b"new", MINUTE))
 
     with caching(script) as (proxy, origin), proxy.connect() as before, proxy.connect() as after:
-        places = proxy.server.config.cache.store.places
+        places = proxy.server.config.cache.store.slots
         before.sendall(GET)
         assert asked.wait(DEADLINE_S)
         purge(proxy, path="/")
         after.sendall(GET)
         until(
-            lambda: any(f.waiting for each in places.values() for f in each.flights.values()),
+            lambda: any(f.waiting for each in places.values() for f in each.fetches.values()),
             "the second request waits for the first response",
         )
         go.set()

@@ -12,8 +12,8 @@ from h2.settings import SettingCodes
 
 from http2.harness import connect
 from lb.proxy.cache import store as store_module
-from lb.proxy.cache.purges import Scope
-from wire.cache_harness import MINUTE, ask, body, caching, grow_old
+from lb.proxy.cache.purges import PurgeScope
+from wire.cache_harness import MINUTE, age_cache, ask, body, caching
 from wire.harness import Connection, Proxy, read_all, response, until
 
 TEXT = bytes(range(256)) * 1600
@@ -85,10 +85,10 @@ def test_stalled_readers_of_hits_are_aborted_beyond_the_share(
             for number in range(8):
                 until(lambda n=number: b"; hit;" in ask(proxy, f"/{n}"))  # type: ignore[misc]
             if how == "revalidated":
-                grow_old(proxy)
+                age_cache(proxy)
             socks = [stall(proxy, stack, f"/{number}") for number in range(8)]
             if how == "purged":
-                proxy.call(lambda: proxy.server.config.purges.add([Scope(route="shop")]))
+                proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(route="shop")]))
                 for number in range(8):
                     ask(proxy, f"/{number}", method="HEAD")  # A lookup drops the entry.
             assert becomes_a_hit(proxy)
@@ -119,10 +119,10 @@ def test_a_stalled_reader_keeps_no_evicted_body_alive(how: str) -> None:
         old = proxy.call(lambda: next(iter(store._order)).body)
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
         if how == "replaced":
-            grow_old(proxy)
+            age_cache(proxy)
         answer = client.answers[client.send(b"/", (b"range", b"bytes=0-9"))]
         while not answer.status:
             client.read()
-        proxy.call(lambda: store.limit(0))
+        proxy.call(lambda: store.set_limit(0))
         gc.collect()
         assert sys.getrefcount(old) <= 2  # the variable and the argument

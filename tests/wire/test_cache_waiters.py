@@ -11,8 +11,25 @@ from time import monotonic
 from lb.model import Buffer, Files, Upstream, UpstreamLimits
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.exchange import Exchange
-from wire.cache_harness import MINUTE, ROUTE, ask, body, caching, counting, crowd, grow_old
-from wire.harness import DEADLINE_S, Connection, answering, read_all, read_response, response, until
+from wire.cache_harness import (
+    MINUTE,
+    ROUTE,
+    age_cache,
+    ask,
+    body,
+    caching,
+    coalesced_requests,
+    counting_script,
+)
+from wire.harness import (
+    DEADLINE_S,
+    Connection,
+    read_all,
+    read_response,
+    response,
+    response_script,
+    until,
+)
 from wire.plugin_harness import install
 
 EACH_ANOTHER = """
@@ -45,24 +62,24 @@ def test_waiters_that_need_their_own_responses_are_not_serialised() -> None:
     go, script = one_then_all(MINUTE, 9)
     with caching(script) as (proxy, _):
         install(proxy, {"visits": EACH_ANOTHER})
-        with crowd(proxy) as socks:
+        with coalesced_requests(proxy) as socks:
             go.set()
             assert len({read_response(sock)[1] for sock in socks}) == 10
 
 
 def test_tracing_headers_do_not_separate_entries() -> None:
-    with caching(counting(MINUTE)) as (proxy, _):
+    with caching(counting_script(MINUTE)) as (proxy, _):
         install(proxy, {"visits": EACH_ANOTHER.replace("X-Visit", "traceparent")})
         assert [body(ask(proxy)) for _ in range(3)] == [b"1"] * 3
 
 
 def test_request_with_a_cookie_does_not_disable_coalescing() -> None:
     go = threading.Event()
-    with caching(answering(response(b"x", MINUTE), go)) as (proxy, origin):
+    with caching(response_script(response(b"x", MINUTE), go)) as (proxy, origin):
         go.set()
         assert b'detail="the request has credentials' in ask(proxy, "/", "Cookie: a=b")
         go.clear()
-        with crowd(proxy) as socks:
+        with coalesced_requests(proxy) as socks:
             go.set()
             assert {read_response(sock)[1] for sock in socks} == {b"x"}
         assert len(origin.requests) == 2
@@ -79,7 +96,7 @@ def test_queue_timeout_starts_after_the_coalescing_wait() -> None:
                 return
 
     busy = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
-    with caching(script, upstream=busy) as (proxy, _), crowd(proxy, 5) as socks:
+    with caching(script, upstream=busy) as (proxy, _), coalesced_requests(proxy, 5) as socks:
         queue = proxy.server.config.upstreams["app"]._queue
 
         def wait_long() -> None:
@@ -107,30 +124,30 @@ def test_partial_response_with_a_new_etag_invalidates_the_entry() -> None:
 
     with caching(script) as (proxy, _):
         ask(proxy)
-        grow_old(proxy)
+        age_cache(proxy)
         assert body(ask(proxy, "/", "Range: bytes=0-0")) == b"n"
-        [place] = proxy.server.config.cache.store.places.values()
-        assert place.answers == []
+        [place] = proxy.server.config.cache.store.slots.values()
+        assert place.entries == []
 
 
 def test_hit_replaced_by_a_plugin_releases_the_entry() -> None:
-    with caching(answering(response(b"x" * 500_000, MINUTE))) as (proxy, _):
+    with caching(response_script(response(b"x" * 500_000, MINUTE))) as (proxy, _):
         ask(proxy)
         install(proxy, {"no": "def on_response(self, req, res):\n    return reply(410)"})
         assert ask(proxy).startswith(b"HTTP/1.1 410")
-        [place] = proxy.server.config.cache.store.places.values()
-        assert [len(each.readers) for each in place.answers] == [0]
+        [place] = proxy.server.config.cache.store.slots.values()
+        assert [len(each.readers) for each in place.entries] == [0]
 
 
 def test_slow_client_with_response_buffering_blocks_no_waiters() -> None:
     text = bytes(range(256)) * 3600
     upstream = Upstream("app", buffer=Buffer(response=64 * 1024))
     with caching(
-        answering(response(text, MINUTE)), memory=10**7, narrow=True, upstream=upstream
+        response_script(response(text, MINUTE)), memory=10**7, narrow=True, upstream=upstream
     ) as (proxy, origin):
         with proxy.connect_slowly() as slow:
             slow.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
-            until(lambda: proxy.clogged, "a client that does not read")
+            until(lambda: proxy.is_write_blocked, "a client that does not read")
             assert body(ask(proxy)) == text
             assert body(read_all(slow)) == text
         assert len(origin.requests) == 1
@@ -139,6 +156,6 @@ def test_slow_client_with_response_buffering_blocks_no_waiters() -> None:
 def test_split_route_with_static_files_falls_through_to_backends(tmp_path: Path) -> None:
     shares = (("app", 1.0),)
     route = replace(ROUTE, cache=None, upstream=None, split=shares, files=Files(str(tmp_path)))
-    with caching(answering(response(b"x")), route) as (proxy, _):
+    with caching(response_script(response(b"x")), route) as (proxy, _):
         assert body(ask(proxy, "/cart")) == b"x"
         assert body(ask(proxy, "/cart", method="POST")) == b"x"

@@ -73,7 +73,7 @@ def test_request_abandoned_after_a_long_wait_is_a_backend_error(
             sock.sendall(request_)
             until(lambda: origin.requests, "the request")
         until(lambda: proxy.running == 0, "its end")
-        errors = proxy.reading.refresh().by("lb_backend_errors_total", "kind")
+        errors = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
         assert errors.get(("abandoned",), 0) == counted
 
 
@@ -97,11 +97,11 @@ def test_half_closed_client_gets_a_retryable_response_as_is() -> None:
 
 @pytest.mark.parametrize("ahead", [b"", GET])
 def test_queued_request_is_dropped_when_its_client_closes(ahead: bytes) -> None:
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         while connection.request():
-            go_on.wait(30)
+            resume.wait(30)
             connection.send(response())
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
@@ -113,7 +113,7 @@ def test_queued_request_is_dropped_when_its_client_closes(ahead: bytes) -> None:
                 second.sendall(GET + ahead)
                 until(lambda: proxy.clients == 2, "the second client")
             until(lambda: proxy.clients == 1, "its end")
-            go_on.set()
+            resume.set()
             first.recv(65536)
         until(lambda: proxy.running == 0, "the end")
         assert len(origin.requests) == 1

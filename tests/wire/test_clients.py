@@ -26,7 +26,7 @@ from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
 from lb.model import Endpoint, Retries, Upstream
-from wire.clients_harness import DATA, everything
+from wire.clients_harness import DATA, feature_proxy
 from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from wire.tls_harness import CLIENT, MATERIAL, REQUIRE, TLS
 
@@ -58,17 +58,17 @@ def curl(proxy: Proxy, *words: str, data: bytes = b"", scheme: str = "http") -> 
     return done.stdout
 
 
-Verdict = Callable[[bytes], Any]
+OutputCheck = Callable[[bytes], Any]
 
 
-def status(code: int) -> Verdict:
+def status(code: int) -> OutputCheck:
     return lambda out: out.startswith(b"HTTP/1.1 %d " % code)
 
 
-def report(**wanted: object) -> Verdict:
+def report(**wanted: object) -> OutputCheck:
     """Return a check of the request that the backend reports it received."""
 
-    def judge(out: bytes) -> bool:
+    def evaluate(out: bytes) -> bool:
         said = json.loads(out)
         fields = {name.lower(): value for name, value in said["fields"].items()}
         return all(
@@ -76,20 +76,20 @@ def report(**wanted: object) -> Verdict:
             for name, value in wanted.items()
         )
 
-    return judge
+    return evaluate
 
 
-def exactly(octets: bytes) -> Verdict:
+def exactly(octets: bytes) -> OutputCheck:
     return lambda out: out == octets
 
 
 @pytest.fixture(scope="module")
 def plain() -> Iterator[Proxy]:
-    with everything() as proxy:
+    with feature_proxy() as proxy:
         yield proxy
 
 
-CURL: Final[dict[str, tuple[list[str], bytes, Verdict]]] = {
+CURL: Final[dict[str, tuple[list[str], bytes, OutputCheck]]] = {
     "GET": (["{url}/x?y=%20#z"], b"", report(method="GET", target="/x?y=%20")),
     "-I": (["-I", "{url}/bytes"], b"", lambda out: b"\r\nContent-Length: %d\r\n" % SIZE in out),
     "-i": (["-i", "{url}/"], b"", status(200)),
@@ -149,14 +149,14 @@ CURL: Final[dict[str, tuple[list[str], bytes, Verdict]]] = {
 
 @pytest.mark.parametrize("name", CURL)
 def test_curl(plain: Proxy, name: str) -> None:
-    words, data, verdict = CURL[name]
+    words, data, is_expected = CURL[name]
     out = curl(plain, *words, data=data)
-    assert verdict(out), out[:300]
+    assert is_expected(out), out[:300]
 
 
 def test_curl_with_a_proxy_header() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
-    with everything(listener) as proxy:
+    with feature_proxy(listener) as proxy:
         out = curl(proxy, "--haproxy-protocol", "{url}/")
         assert report(x_forwarded_for="127.0.0.1")(out)
 
@@ -171,7 +171,7 @@ def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
     listener = replace(LISTENER, tls=TLS)
     if "--haproxy-protocol" in words:
         listener = replace(listener, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
-    with everything(listener) as proxy:
+    with feature_proxy(listener) as proxy:
         name = f"a.example:{proxy.port}"
         out = curl(proxy, *words, "--cacert", str(tmp_path / "ca.pem"),
                    "--resolve", f"{name}:127.0.0.1", "-w", "%{http_version}",
@@ -183,7 +183,7 @@ def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
 def test_curl_with_a_certificate(tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(MATERIAL["ca"])
     (tmp_path / "me.pem").write_bytes(CLIENT.private_key_and_cert_chain_pem.bytes())
-    with everything(replace(LISTENER, tls=REQUIRE)) as proxy:
+    with feature_proxy(replace(LISTENER, tls=REQUIRE)) as proxy:
         name = f"a.example:{proxy.port}"
         out = curl(proxy, "--cacert", str(tmp_path / "ca.pem"), "--cert", str(tmp_path / "me.pem"),
                    "--resolve", f"{name}:127.0.0.1", f"https://{name}/")  # fmt: skip
@@ -208,10 +208,10 @@ def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
         )
         return done.stdout
 
-    with everything(replace(LISTENER, tls=TLS)) as proxy:
+    with feature_proxy(replace(LISTENER, tls=TLS)) as proxy:
         assert s_client("-sess_out", session).endswith(b"\r\n\r\nnew")
         assert s_client("-sess_in", session).endswith(b"\r\n\r\nnew")
-        counted = proxy.reading.refresh().by("lb_tls_handshakes_total", "result")
+        counted = proxy.reading.refresh().sum_by("lb_tls_handshakes_total", "result")
         assert counted == {("ok",): 1, ("resumed",): 1}
 
 

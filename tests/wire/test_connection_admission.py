@@ -16,26 +16,26 @@ from typing import TypeVar
 import pytest
 
 from lb.model import Listener, ListenerLimits, ListenerTimeouts
-from lb.net.proxy_protocol import LOCAL, V2_SIGNATURE, Ends, write_proxy_header
+from lb.net.proxy_protocol import LOCAL, V2_SIGNATURE, ProxyAddresses, encode_proxy_header
 from lb.proxy.sockets import deadlines
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.tls_harness import MATERIAL, TLS, trusting
+from wire.tls_harness import MATERIAL, TLS, trusting_context
 
 T = TypeVar("T")
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
-ENDS = Ends(("192.0.2.7", 4711), ("198.51.100.1", 443))
-V1, V2 = write_proxy_header("v1", ENDS), write_proxy_header("v2", ENDS)
+ENDS = ProxyAddresses(("192.0.2.7", 4711), ("198.51.100.1", 443))
+V1, V2 = encode_proxy_header("v1", ENDS), encode_proxy_header("v2", ENDS)
 LOOPBACK = ("127.0.0.0/8",)
 PROXIED = replace(LISTENER, proxy_protocol=True, trusted_proxies=LOOPBACK)
 
@@ -48,7 +48,7 @@ def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextmanager
 def serving(listener: Listener, log: str = "off") -> Iterator[tuple[Proxy, Origin]]:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener, log=log, material=MATERIAL) as proxy,
     ):
         yield proxy, origin
@@ -57,11 +57,11 @@ def serving(listener: Listener, log: str = "off") -> Iterator[tuple[Proxy, Origi
 
 def refused(proxy: Proxy, reason: str) -> float:
     name = "lb_connections_refused_total"
-    return proxy.reading.refresh().by(name, "reason").get((reason,), 0)
+    return proxy.reading.refresh().sum_by(name, "reason").get((reason,), 0)
 
 
 def limit_met(proxy: Proxy, limit: str) -> float:
-    return proxy.reading.refresh().by("lb_limit_rejections_total", "limit").get((limit,), 0)
+    return proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit").get((limit,), 0)
 
 
 # --- PROXY protocol -------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def with_fields(header: bytes, fields: bytes) -> bytes:
     return header[:14] + size.to_bytes(2, "big") + header[16:] + fields
 
 
-OTHER_PORT = Ends(ENDS.source, ("198.51.100.1", 8443))
+OTHER_PORT = ProxyAddresses(ENDS.source, ("198.51.100.1", 8443))
 
 
 @pytest.mark.parametrize(
@@ -90,10 +90,10 @@ OTHER_PORT = Ends(ENDS.source, ("198.51.100.1", 8443))
     [
         (V1, "https"),
         (V2, "https"),
-        (write_proxy_header("v1", OTHER_PORT), "http"),
-        (write_proxy_header("v2", OTHER_PORT), "http"),
+        (encode_proxy_header("v1", OTHER_PORT), "http"),
+        (encode_proxy_header("v2", OTHER_PORT), "http"),
         (
-            with_fields(write_proxy_header("v2", OTHER_PORT), b"\x20\x00\x05\x01\x00\x00\x00\x00"),
+            with_fields(encode_proxy_header("v2", OTHER_PORT), b"\x20\x00\x05\x01\x00\x00\x00\x00"),
             "https",
         ),
     ],
@@ -151,7 +151,7 @@ def test_trusted_proxy_chain_starts_at_the_proxy_header() -> None:
 def test_tls_starts_after_the_proxy_header(header: bytes, together: bool) -> None:
     """The handshake must not hang if the ClientHello is in the same segment as the header."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = trusting().wrap_bio(incoming, outgoing, server_hostname="a.example")
+    tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname="a.example")
     with serving(replace(PROXIED, tls=TLS)) as (proxy, origin), proxy.connect() as sock:
 
         def step(what: Callable[[], T]) -> T:
@@ -181,8 +181,8 @@ def test_tls_starts_after_the_proxy_header(header: bytes, together: bool) -> Non
 def test_untrusted_peer_is_always_refused(caplog: pytest.LogCaptureFixture) -> None:
     strict = replace(PROXIED, trusted_proxies=("203.0.113.0/24",))
     with caplog.at_level(logging.WARNING), serving(strict) as (proxy, origin):
-        for octets in (V1 + GET, V2 + GET, GET, b""):
-            assert proxy.talk(octets) == b""
+        for data in (V1 + GET, V2 + GET, GET, b""):
+            assert proxy.talk(data) == b""
         assert refused(proxy, "proxy_untrusted") == 4
         assert not origin.connections
     assert caplog.text.count("the address is not in trusted_proxies") == 1, "once a minute"
@@ -276,7 +276,7 @@ def test_connections_per_client_are_limited() -> None:
         until(lambda: proxy.talk(CLOSE).startswith(b"HTTP/1.1 200 "), "room again")
     # `serving` waited for all clients to close, so no state may remain.
     [limits] = proxy.server._limits.values()
-    assert (limits.networks, limits.open, limits.turned_away) == (0, 0, 0)
+    assert (limits.network_count, limits.open, limits.rejected) == (0, 0, 0)
 
 
 def test_limited_client_is_logged_as_client_limited(tmp_path: Path) -> None:
@@ -299,8 +299,8 @@ def test_rejected_request_is_logged_with_its_method_and_path(tmp_path: Path) -> 
         b"hello there\r\n\r\n": ("", "hello there", ""),
     }
     with serving(LISTENER, str(log)) as (proxy, _):
-        for octets in asked:
-            assert proxy.talk(octets).startswith(b"HTTP/1.1 4")
+        for data in asked:
+            assert proxy.talk(data).startswith(b"HTTP/1.1 4")
     lines = map(json.loads, log.read_text().splitlines())
     assert [(each["method"], each["path"], each["query"]) for each in lines] == [*asked.values()]
 
@@ -310,18 +310,18 @@ def test_limit_uses_the_address_in_the_proxy_header() -> None:
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for last in range(3):
             sock = stack.enter_context(proxy.connect())
-            ends = Ends((f"192.0.2.{last}", 1), ("198.51.100.1", 443))
-            sock.sendall(write_proxy_header("v2", ends) + GET)
+            ends = ProxyAddresses((f"192.0.2.{last}", 1), ("198.51.100.1", 443))
+            sock.sendall(encode_proxy_header("v2", ends) + GET)
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
-        again = Ends(("192.0.2.1", 2), ("198.51.100.1", 443))
-        assert proxy.talk(write_proxy_header("v1", again) + GET).startswith(b"HTTP/1.1 429 ")
+        again = ProxyAddresses(("192.0.2.1", 2), ("198.51.100.1", 443))
+        assert proxy.talk(encode_proxy_header("v1", again) + GET).startswith(b"HTTP/1.1 429 ")
 
 
 def test_hosts_of_one_ipv6_network_are_one_client() -> None:
     listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=1))
 
     def header(address: str) -> bytes:
-        return write_proxy_header("v1", Ends((address, 1), ("2001:db8::1", 443)))
+        return encode_proxy_header("v1", ProxyAddresses((address, 1), ("2001:db8::1", 443)))
 
     with serving(listener) as (proxy, _), proxy.connect() as sock:
         sock.sendall(header("2001:db8:1:2::3") + GET)
@@ -347,7 +347,7 @@ def test_limit_counts_connections_in_the_tls_handshake() -> None:
         until(lambda: proxy.clients == 2, "two of them in")
         with (
             proxy.connect() as raw,
-            trusting().wrap_socket(raw, server_hostname="a.example") as sock,
+            trusting_context().wrap_socket(raw, server_hostname="a.example") as sock,
         ):
             assert read_all(sock).startswith(b"HTTP/1.1 429 ")
 
@@ -371,7 +371,7 @@ def test_total_and_per_client_limits_have_separate_metrics() -> None:
     limits = ListenerLimits(connections=1, connections_per_client=5)
     with serving(replace(LISTENER, limits=limits)) as (proxy, _), proxy.connect() as sock:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")  # Never completes.
-        until(lambda: proxy.backends[0].running == 1, "the first at work")
+        until(lambda: proxy.backends[0].active_requests == 1, "the first at work")
         assert proxy.talk(b"").startswith(b"HTTP/1.1 503 ")
         assert (limit_met(proxy, "connections"), limit_met(proxy, "connections_per_client")) == (
             1,
@@ -382,12 +382,12 @@ def test_total_and_per_client_limits_have_separate_metrics() -> None:
 def test_client_reset_leaks_no_limit_state() -> None:
     listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=2))
     with serving(listener) as (proxy, _):
-        for octets in (b"", V1[:9], V1, V1 + GET[:9], V1 + GET):
+        for data in (b"", V1[:9], V1, V1 + GET[:9], V1 + GET):
             for _ in range(5):
                 with proxy.connect() as sock:
-                    sock.sendall(octets)
+                    sock.sendall(data)
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         assert proxy.talk(V1 + CLOSE).startswith(b"HTTP/1.1 200 ")
         until(lambda: proxy.clients == 0, "all gone")
         [limits] = proxy.server._limits.values()
-        assert (limits.networks, limits.open, limits.turned_away) == (0, 0, 0)
+        assert (limits.network_count, limits.open, limits.rejected) == (0, 0, 0)

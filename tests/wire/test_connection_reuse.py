@@ -10,17 +10,16 @@ import pytest
 
 from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
 from lb.proxy import exchange, live_config
-from lb.proxy.backends import http1 as backend_http1
-from lb.proxy.backends import idle_estimator as idle_limit
+from lb.proxy.backends import http1, idle_estimator
 from wire.harness import (
     DEADLINE_S,
     GET,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -70,8 +69,8 @@ def test_reuse_is_delayed_after_a_204_or_a_large_upload(
 ) -> None:
     """uWSGI may send a body with a 204; gunicorn closes after an upload it did not read."""
     with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        monkeypatch.setattr(backend_http1, "REST_S", 60.0)
-        monkeypatch.setattr(exchange, "REST_S", 60.0)
+        monkeypatch.setattr(http1, "REUSE_DELAY_S", 60.0)
+        monkeypatch.setattr(exchange, "REUSE_DELAY_S", 60.0)
         sock.sendall(first)
         assert read_response(sock)[0].startswith(b"HTTP/1.1 20")
         assert number_of(sock) == number_of(sock) == b"2"
@@ -83,9 +82,9 @@ def test_no_reuse_after_a_large_upload_if_the_backend_was_seen_closing(
 ) -> None:
     """After an unread upload, a busy gunicorn may close later than the reuse delay."""
     with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        monkeypatch.setattr(exchange, "REST_S", 0.0)
+        monkeypatch.setattr(exchange, "REUSE_DELAY_S", 0.0)
         assert number_of(sock, UPLOAD) == number_of(sock) == b"1"
-        proxy.backends[0].pool.wary_until = float("inf")
+        proxy.backends[0].pool.avoid_race_until = float("inf")
         uploaded = number_of(sock, UPLOAD)
         assert number_of(sock) != uploaded
 
@@ -100,7 +99,7 @@ def answering_once(connection: Connection, number: int) -> None:
 def test_backend_that_closes_after_each_response_fails_only_one_post(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idle_limit, "REST_S", 60.0)
+    monkeypatch.setattr(idle_estimator, "REUSE_DELAY_S", 60.0)
     statuses = []
     with Origin(answering_once) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for _ in range(10):
@@ -113,7 +112,7 @@ def test_large_upload_read_with_its_headers_avoids_a_closing_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The body is not retained for a retry, so it needs a connection that will stay open."""
-    monkeypatch.setattr(idle_limit, "REST_S", 60.0)
+    monkeypatch.setattr(idle_estimator, "REUSE_DELAY_S", 60.0)
     with Origin(answering_once) as origin, Proxy([origin]) as proxy:
         proxy._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024 * 1024)
         with proxy.connect() as sock:
@@ -180,7 +179,7 @@ def test_authenticated_connection_is_pinned_to_its_client(scheme: bytes) -> None
                 assert number_of(bob) == b"bob"
             assert proxy.idle >= 2
         until(lambda: proxy.clients == 0, "the clients gone")
-        until(lambda: all(not each._owned for each in proxy.pools), "their logins gone")
+        until(lambda: all(not each._pinned for each in proxy.pools), "their logins gone")
 
 
 @pytest.mark.parametrize("method", [b"HEAD", b"GET"])
@@ -198,7 +197,7 @@ def test_pinned_connection_is_dropped_when_its_backend_drains(ticks: int) -> Non
     """The client starts again on another backend."""
     with (
         Origin(logging_in) as one,
-        Origin(answering(response(b"other"))) as other,
+        Origin(response_script(response(b"other"))) as other,
         Proxy([one], upstream=Upstream("app", drain=Drain(0.0, 0.0))) as proxy,
         proxy.connect() as sock,
     ):
@@ -241,9 +240,9 @@ def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
 def test_removed_upstream_among_many_clears_its_connection_metric(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(live_config, "SEEN_AT_ONCE", 0)
+    monkeypatch.setattr(live_config, "UPSTREAMS_PER_TICK", 0)
     others = tuple(Upstream(f"other{number}") for number in range(8))
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         plans = proxy._plans
         proxy.install(replace(plans, upstreams=(*plans.upstreams, *others)))
         with proxy.connect() as sock:

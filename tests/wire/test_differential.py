@@ -29,10 +29,10 @@ def outcome(answer: bytes, passed: Sequence[bytes]) -> str:
     words = " ".join(code.decode() for code in codes)
     if not words:
         words = "closed" if not answer else "no HTTP head"
-    return "; ".join([words, *(request_in_words(each) for each in passed)])
+    return "; ".join([words, *(format_request(each) for each in passed)])
 
 
-def request_in_words(request: bytes) -> str:
+def format_request(request: bytes) -> str:
     """Summarise a request: its method, target, body and the headers that the inputs vary."""
     head, _, body = request.partition(b"\r\n\r\n")
     line, *fields = head.decode("latin-1").split("\r\n")
@@ -67,7 +67,7 @@ def measure(talks: dict[str, Talk]) -> dict[str, dict[str, str]]:
     """Return each proxy's outcome for every input, testing the proxies concurrently."""
 
     def ask(name: str) -> dict[str, str]:
-        return {key: outcome(*talks[name](octets)) for key, octets in INPUTS.items()}
+        return {key: outcome(*talks[name](data)) for key, data in INPUTS.items()}
 
     with ThreadPoolExecutor(len(talks)) as pool:
         return dict(zip(talks, pool.map(ask, talks), strict=True))

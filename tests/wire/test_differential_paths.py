@@ -23,7 +23,7 @@ import pytest
 from aiohttp import web
 
 from lb.model import Endpoint, Listener, Respond, Route
-from wire.harness import DEADLINE_S, Origin, Proxy, answering, response
+from wire.harness import DEADLINE_S, Origin, Proxy, response, response_script
 from wire.reference_proxies import VERSIONS, nginx, talking, version
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/http-conformance.md"
@@ -143,7 +143,7 @@ def asked(path: str) -> bytes:
     return f"GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".encode("latin-1")
 
 
-def verdict(answer: bytes) -> str:
+def result(answer: bytes) -> str:
     """Return the redirect target, the backend's reading of the path, or the status."""
     head, _, body = answer.partition(b"\r\n\r\n")
     status = head[9:12].decode()
@@ -158,7 +158,7 @@ def got_through(name: str) -> tuple[str, ...]:
     with backend(name) as port:
         endpoint = Endpoint("framework", f"127.0.0.1:{port}")
         with Proxy([endpoint], listener=LISTENER, routes=[ROUTE]) as proxy:
-            through = {path: verdict(proxy.talk(asked(path))) for path in PATHS}
+            through = {path: result(proxy.talk(asked(path))) for path in PATHS}
     assert through["/other"] == "other"
     assert through["/admin/x"] == "403"
     return tuple(path for path, what in through.items() if what == "admin")
@@ -171,7 +171,7 @@ def test_only_known_dot_segment_paths_bypass_a_route(name: str) -> None:
 
 def test_encoded_slash_is_forwarded_if_it_cannot_affect_routing() -> None:
     with (
-        Origin(answering(response(b"passed on"))) as origin,
+        Origin(response_script(response(b"passed on"))) as origin,
         Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
     ):
         assert [said(proxy.talk(asked(path))) for path in SLASHES] == ["400"] * 3
@@ -182,7 +182,7 @@ def test_encoded_slash_is_forwarded_if_it_cannot_affect_routing() -> None:
 
 def test_accepted_paths_are_forwarded_unchanged() -> None:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
     ):
         for path in PATHS:
@@ -211,7 +211,7 @@ def test_documented_path_table_matches_observed_behaviour(tmp_path: Path) -> Non
     if version("nginx") != VERSIONS["nginx"]:
         pytest.skip(f"nginx {VERSIONS['nginx']} is not installed, but {version('nginx')}")
     with ExitStack() as stack:
-        origin = stack.enter_context(Origin(answering(response(b"passed on"))))
+        origin = stack.enter_context(Origin(response_script(response(b"passed on"))))
         proxy = stack.enter_context(Proxy([origin], listener=LISTENER, routes=[ROUTE]))
         theirs = talking(stack.enter_context(nginx(tmp_path, origin.address, LOCATIONS)), origin)
         seen = {}

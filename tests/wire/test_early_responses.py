@@ -14,20 +14,20 @@ from typing import Any
 import pytest
 
 from lb.model import Respond, Route
-from lb.proxy.clients import http1 as client_http1
+from lb.proxy.clients import http1
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.tls_harness import MATERIAL, TLS, trusting
+from wire.tls_harness import MATERIAL, TLS, trusting_context
 
 EXPECTING = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -39,7 +39,7 @@ SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": MA
 # --- Expect -----------------------------------------------------------------------------------
 
 
-def answering_heads(answer: bytes) -> Callable[[Connection, int], None]:
+def responding_to_headers(answer: bytes) -> Callable[[Connection, int], None]:
     """Make a script that responds after the request headers, then reads until EOF."""
 
     def script(connection: Connection, number: int) -> None:
@@ -54,7 +54,7 @@ def answering_heads(answer: bytes) -> Callable[[Connection, int], None]:
 @pytest.mark.parametrize("status", [b"417 Expectation Failed", b"401 Unauthorized", b"200 OK"])
 def test_final_response_to_expect_100_closes_the_connection(status: bytes) -> None:
     """The client may or may not send the body now, so the next bytes are ambiguous."""
-    final = answering_heads(response(b"said", status=status))
+    final = responding_to_headers(response(b"said", status=status))
     with Origin(final) as origin, Proxy([origin]) as proxy:
         with proxy.connect() as sock:
             sock.sendall(EXPECTING)
@@ -69,12 +69,12 @@ def test_final_response_to_expect_100_closes_the_connection(status: bytes) -> No
 
 
 def test_client_may_send_the_body_without_waiting_for_100() -> None:
-    continuing = answering(CONTINUE + response())
+    continuing = response_script(CONTINUE + response())
     with Origin(continuing) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         buffer = bytearray()
         sock.sendall(EXPECTING + b"body" + EXPECTING + b"more")
-        heads = [read_response(sock, buffer)[0] for _ in range(4)]
-    assert [head[9:12] for head in heads] == [b"100", b"200"] * 2
+        header_blocks = [read_response(sock, buffer)[0] for _ in range(4)]
+    assert [head[9:12] for head in header_blocks] == [b"100", b"200"] * 2
     assert [request[-4:] for request in origin.requests] == [b"body", b"more"]
 
 
@@ -83,7 +83,7 @@ def test_proxy_rejection_of_expect_100_closes_the_connection() -> None:
         Route("no", path="/", respond=Respond(403, body="no")),
         Route("small", path="/small", upstream="app", body_max=3),
     ]
-    with Origin(answering(response())) as origin, Proxy([origin], routes=routes) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], routes=routes) as proxy:
         answers = [proxy.talk(EXPECTING), proxy.talk(EXPECTING.replace(b"/ ", b"/small "))]
     assert [answer[9:12] for answer in answers] == [b"403", b"413"]
     assert all(b"\r\nConnection: close\r\n" in answer for answer in answers)
@@ -91,9 +91,9 @@ def test_proxy_rejection_of_expect_100_closes_the_connection() -> None:
 
 
 def test_expect_from_an_http10_client_is_ignored() -> None:
-    octets = b"POST / HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\nbody"
-    with Origin(answering(CONTINUE + response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(octets)
+    data = b"POST / HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\nbody"
+    with Origin(response_script(CONTINUE + response())) as origin, Proxy([origin]) as proxy:
+        answer = proxy.talk(data)
     assert answer.startswith(b"HTTP/1.1 200 ")
     assert b"Expect" not in origin.requests[0]
 
@@ -115,7 +115,7 @@ def test_client_that_sends_everything_before_reading_gets_the_response(target: b
         Route("big", path="/big", upstream="app", body_max=10),
         Route("nobody", path="/nobody", respond=Respond(403, body="no")),
     ]
-    no = answering_heads(response(b"no", status=b"401 Unauthorized"))
+    no = responding_to_headers(response(b"no", status=b"401 Unauthorized"))
     with Origin(no) as origin, Proxy([origin], routes=routes) as proxy:
         client = http.client.HTTPConnection("127.0.0.1", proxy.port, timeout=DEADLINE_S)
         client.request("POST", target.decode(), b"x" * (24 * MEGABYTE))
@@ -130,8 +130,12 @@ def test_client_that_keeps_sending_slowly_gets_the_early_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client reads the response only after it has sent the whole body."""
-    monkeypatch.setattr(client_http1, "LINGER_S", 0.6)
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    monkeypatch.setattr(http1, "LINGER_S", 0.6)
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(b"POST /../ HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\n")
         for _ in range(6):
             sock.sendall(b"x")
@@ -187,7 +191,7 @@ def test_close_delimited_early_response_is_complete_unless_reset(ending: str) ->
 
 def client_of(proxy: Proxy, secure: bool) -> socket.socket:
     sock = proxy.connect()
-    return trusting().wrap_socket(sock, server_hostname="a.example") if secure else sock
+    return trusting_context().wrap_socket(sock, server_hostname="a.example") if secure else sock
 
 
 def leave(sock: socket.socket, reset: bool) -> float:
@@ -230,7 +234,7 @@ def test_client_disconnect_is_detected_while_its_upload_is_paused(
 
         def held() -> bool:
             sock.sendall(b"x" * 65536)
-            return bool(proxy.call(lambda: any(each._held for each in proxy.server.clients)))
+            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.server.clients)))
 
         until(held, "exceed the backend's limit")
         sock.sendall(b"x" * 10_000)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lb.errors import OurError
+from lb.errors import InternalError
 from lb.model import Endpoint, ListenerLimits, ListenerTimeouts, Retries, Upstream
 from wire.harness import (
     DEADLINE_S,
@@ -23,10 +23,10 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -147,13 +147,13 @@ def test_backend_replaced_during_the_retry_backoff() -> None:
 
     with (
         Origin(script) as old,
-        Origin(answering(response())) as new,
+        Origin(response_script(response())) as new,
         Proxy([old], pause=0.5) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET_CLOSE)
         until(lambda: old.requests, "the first try")
-        until(lambda: proxy.call(lambda: proxy.backends[0].running) == 0, "its end")
+        until(lambda: proxy.call(lambda: proxy.backends[0].active_requests) == 0, "its end")
         proxy.install(endpoints=[Endpoint(new.address, new.address)])
         assert read_all(sock).startswith(b"HTTP/1.1 200")
     assert len(old.requests) == 1
@@ -164,7 +164,7 @@ def test_internal_error_while_connecting_causes_502() -> None:
     with Proxy([Endpoint("odd", "a" * 64 + ".example:80")]) as proxy:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 502 ")
         assert proxy.errors
-        assert all(isinstance(each["exception"], OurError) for each in proxy.errors)
+        assert all(isinstance(each["exception"], InternalError) for each in proxy.errors)
         proxy.errors.clear()
 
 
@@ -173,7 +173,7 @@ def test_chunked_http10_response_prevents_connection_reuse() -> None:
     answer = (
         b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     )
-    with Origin(answering(answer)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(answer)) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200")
     assert len(origin.connections) == 3
@@ -208,7 +208,7 @@ def test_thousands_of_empty_lines() -> None:
     """A megabyte of empty lines from one client blocked a worker for seconds."""
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=60.0))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener) as proxy,
         proxy.connect() as sock,
     ):
@@ -221,7 +221,7 @@ def test_thousands_of_empty_lines() -> None:
 def test_refused_connections_do_not_count_towards_the_limit() -> None:
     """A listener stayed at its limit while refused connections lingered."""
     listener = replace(LISTENER, limits=ListenerLimits(connections=1))
-    with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=listener) as proxy:
         with proxy.connect() as served:
             served.sendall(GET)
             read_response(served)
@@ -240,7 +240,7 @@ def test_large_headers_are_not_retained_for_idle_connections() -> None:
     big = b"X-Big: " + b"y" * 30_000
     head = GET[:-2] + big + b"\r\n\r\n"
     with (
-        Origin(answering(response(b"ok", big))) as origin,
+        Origin(response_script(response(b"ok", big))) as origin,
         Proxy([origin]) as proxy,
         proxy.connect() as sock,
     ):
@@ -251,11 +251,11 @@ def test_large_headers_are_not_retained_for_idle_connections() -> None:
         def remembered() -> int:
             [client] = proxy.server.clients
             [backend] = proxy.pools[0]._idle
-            heads = [each for each in (client._head, backend._head) if each is not None]
+            header_blocks = [each for each in (client._head, backend._head) if each is not None]
             return sum(
                 sys.getsizeof(part)
-                for each in heads
-                for part in (each.octets, each.fields.block, each.fields.kept)
+                for each in header_blocks
+                for part in (each.raw, each.fields.block, each.fields.forwarded)
             )
 
         assert proxy.call(remembered) < 20_480
@@ -269,7 +269,7 @@ def test_in_flight_request_gets_connection_close_while_draining() -> None:
     go = threading.Event()
 
     with (
-        Origin(answering(response(), go)) as origin,
+        Origin(response_script(response(), go)) as origin,
         Proxy([origin]) as proxy,
         proxy.connect() as sock,
     ):
@@ -284,7 +284,11 @@ def test_in_flight_request_gets_connection_close_while_draining() -> None:
 def test_clients_of_a_removed_address_get_connection_close() -> None:
     """Connections to an address that a reload had removed were never drained."""
     moved = replace(LISTENER, addresses=("127.0.0.1:1",))
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(GET)
         read_response(sock)
         proxy.install(replace(proxy._plans, listeners=(moved,)))

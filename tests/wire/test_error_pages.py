@@ -10,11 +10,11 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
-from http2.harness import connect, speaking
+from http2.harness import connect, h2_script
 from lb.model import Upstream, UpstreamTimeouts
-from lb.plugin.loader import digest_of
+from lb.plugin.loader import source_digest
 from lb.proxy.plugins.hooks import REPLACED_BYTES_MAX
-from wire.harness import Connection, Origin, Proxy, answering, read_response, response, until
+from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
 from wire.plugin_harness import install
 
 PAGE = b"<h1>Soon</h1> {status} {upstream} {detail}"
@@ -29,7 +29,7 @@ def paged(
 ) -> Iterator[Proxy]:
     """Run a proxy with error pages for 500 and 503. Only 503 replaces backend responses."""
     with Proxy([origin], upstream=upstream) as proxy:
-        mark = digest_of(PAGE)
+        mark = source_digest(PAGE)
         listener = replace(
             proxy.listener, error_pages=((500, mark), (503, mark)), replace_errors=(503,)
         )
@@ -90,7 +90,7 @@ def test_page_replaces_an_error_from_an_http2_backend() -> None:
     # Connecting includes waiting for a test thread's SETTINGS, slow on a busy machine.
     upstream = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
     with (
-        Origin(speaking(handle)) as origin,
+        Origin(h2_script(handle)) as origin,
         paged(origin, upstream=upstream) as proxy,
         connect(proxy) as client,
         proxy.connect() as sock,
@@ -105,7 +105,7 @@ def test_page_replaces_an_error_from_an_http2_backend() -> None:
 def test_unlisted_statuses_are_not_replaced() -> None:
     for status in (b"500 No", b"404 Not Found", b"200 OK"):
         with (
-            Origin(answering(response(b"its own", status=status))) as origin,
+            Origin(response_script(response(b"its own", status=status))) as origin,
             paged(origin) as proxy,
             proxy.connect() as sock,
         ):
@@ -122,7 +122,7 @@ def test_unlisted_statuses_are_not_replaced() -> None:
     ],
 )
 def test_long_error_body_is_not_drained(answer: bytes) -> None:
-    with Origin(answering(answer)) as origin, paged(origin) as proxy, proxy.connect() as sock:
+    with Origin(response_script(answer)) as origin, paged(origin) as proxy, proxy.connect() as sock:
         for _ in range(2):
             sock.sendall(GET)
             assert read_response(sock)[1].startswith(b"<h1>Soon</h1>")
@@ -136,7 +136,7 @@ def test_plugins_see_the_error_page() -> None:
         res.headers.set("X-Seen", f"{res.status} {res.backend or 'ours'}")
     """
     with (
-        Origin(answering(response(b"trace", status=DOWN))) as origin,
+        Origin(response_script(response(b"trace", status=DOWN))) as origin,
         paged(origin, {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):

@@ -8,7 +8,15 @@ import sys
 import pytest
 
 from lb.model import Endpoint, Listener, ListenerTimeouts, Route
-from wire.harness import Connection, Origin, Proxy, answering, read_all, read_response, response
+from wire.harness import (
+    Connection,
+    Origin,
+    Proxy,
+    read_all,
+    read_response,
+    response,
+    response_script,
+)
 from wire.test_failures import refused_address
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -50,7 +58,11 @@ def test_error_response_can_follow_100_continue(body: bytes, status: int) -> Non
 @pytest.mark.parametrize("expects", [False, True])
 def test_small_chunked_body_is_forwarded_with_content_length(expects: bool) -> None:
     """Regression: an application that relies on CONTENT_LENGTH read nothing and returned 200."""
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(EXPECTS if expects else CHUNKED)
         if expects:
             assert sock.recv(1000) == CONTINUE
@@ -132,7 +144,7 @@ def test_proxy_sends_one_100_continue_if_the_backend_does_not() -> None:
 
 def test_100_continue_from_the_proxy_does_not_prevent_a_retry() -> None:
     gone = Endpoint("gone", refused_address())
-    with Origin(answering(response())) as origin, Proxy([gone, origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([gone, origin]) as proxy:
         for _ in range(2):
             with proxy.connect() as sock:
                 sock.sendall(EXPECTS)

@@ -21,7 +21,7 @@ from lb.model import (
     Upstream,
     UpstreamTimeouts,
 )
-from lb.proxy.backends import http1 as backend_http1
+from lb.proxy.backends import http1
 from wire.harness import (
     GET,
     GET_CLOSE,
@@ -29,10 +29,10 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -82,7 +82,7 @@ def refused_address() -> str:
     ],
 )
 def test_bad_requests(octets: bytes, status: int) -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(octets)
         good = proxy.talk(GET_CLOSE)
 
@@ -96,9 +96,9 @@ def test_bad_requests(octets: bytes, status: int) -> None:
 
 def test_refused_connection_fails_no_request() -> None:
     gone = Endpoint("gone", refused_address())
-    with Origin(answering(response())) as origin, Proxy([gone, origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([gone, origin]) as proxy:
         post_close = POST.replace(b"Host", b"Connection: close\r\nHost")
-        answers = [proxy.talk(octets) for octets in [GET_CLOSE, post_close] * 6]
+        answers = [proxy.talk(data) for data in [GET_CLOSE, post_close] * 6]
 
     assert all(answer.startswith(b"HTTP/1.1 200") for answer in answers)
     assert len(origin.requests) == 12
@@ -106,7 +106,7 @@ def test_refused_connection_fails_no_request() -> None:
 
 def test_requests_succeed_if_all_but_one_backend_refuse() -> None:
     gone = [Endpoint(f"gone{n}", refused_address()) for n in range(5)]
-    with Origin(answering(response())) as origin, Proxy([*gone, origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([*gone, origin]) as proxy:
         answers = [proxy.talk(GET_CLOSE)[:12] for _ in range(12)]
 
     assert set(answers) == {b"HTTP/1.1 200"}
@@ -139,10 +139,10 @@ def test_closed_idle_connection_fails_no_request() -> None:
         connection.send(response())
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        for octets in [GET, POST] * 200:
-            if octets is POST:  # A POST can only avoid a close that the kernel has seen.
+        for data in [GET, POST] * 200:
+            if data is POST:  # A POST can only avoid a close that the kernel has seen.
                 until(lambda: all(each.sock.fileno() == -1 for each in origin.connections))
-            sock.sendall(octets)
+            sock.sendall(data)
             head, _ = read_response(sock)
             assert head.startswith(b"HTTP/1.1 200")
     assert len(origin.requests) == 400
@@ -155,7 +155,7 @@ def test_backend_crash_on_a_reused_connection_gets_no_free_retry() -> None:
         connection.request()
         connection.send(response())
         connection.request()
-        worked = time.monotonic() + backend_http1.CROSSING_S
+        worked = time.monotonic() + http1.CLOSE_RACE_S
         until(lambda: time.monotonic() > worked)
 
     upstream = Upstream("app", retries=Retries(attempts=1))
@@ -188,7 +188,7 @@ def test_backend_that_closes_exactly_at_reuse() -> None:
         assert sum(request.startswith(b"POST") for request in origin.requests) == 1
 
         def failures() -> dict[tuple[str, ...], float]:
-            return proxy.reading.refresh().by("lb_failures_total", "method", "code", "outcome")
+            return proxy.reading.refresh().sum_by("lb_failures_total", "method", "code", "outcome")
 
         until(lambda: failures() == {("POST", "502", "backend_stale"): 1}, "it to be counted so")
         for _ in range(50):
@@ -241,7 +241,7 @@ def test_backend_disconnects_at_every_byte(reset: bool) -> None:
 @pytest.mark.parametrize("reset", [False, True])
 @pytest.mark.parametrize("octets", [GET, POST])
 def test_client_disconnects_at_every_byte(octets: bytes, reset: bool) -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         for cut in range(len(octets) + 1):
             with proxy.connect() as sock:
                 sock.sendall(octets[:cut])
@@ -257,8 +257,8 @@ def test_client_gone_mid_upload_ends_the_backend_request() -> None:
     ends: list[bytes] = []
 
     def script(connection: Connection, number: int) -> None:
-        while octets := connection.sock.recv(65536):
-            ends.append(octets)
+        while data := connection.sock.recv(65536):
+            ends.append(data)
         ends.append(b"END")
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
@@ -287,7 +287,7 @@ def test_client_gone_mid_upload_ends_the_backend_request() -> None:
     ],
 )
 def test_bad_responses(answered: bytes, why: str) -> None:
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(GET_CLOSE)
 
     final = answer.rpartition(b"HTTP/1.1 ")[2]
@@ -362,7 +362,7 @@ def test_connect_timeout_causes_504() -> None:
 
 def test_slow_request_headers_cause_408_and_idle_connections_close() -> None:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3, stall=0.3, idle=0.3))
-    with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=listener) as proxy:
         assert proxy.talk(b"GET / HT").startswith(b"HTTP/1.1 408 ")
         assert proxy.talk(b"") == b""
         assert b"timeouts.stall" in proxy.talk(POST[:-2])
@@ -371,7 +371,7 @@ def test_slow_request_headers_cause_408_and_idle_connections_close() -> None:
 
 def test_body_over_the_routes_limit() -> None:
     route = Route("up", path="/", upstream="app", body_max=10)
-    with Origin(answering(response())) as origin, Proxy([origin], routes=[route]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], routes=[route]) as proxy:
         answers = [
             proxy.talk(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 11\r\n\r\n" + b"x" * 11),
             proxy.talk(
@@ -407,7 +407,7 @@ def test_shutdown_returns_503_for_aborted_requests() -> None:
 
 def test_connections_over_the_limit_get_503() -> None:
     listener = replace(LISTENER, limits=ListenerLimits(connections=2))
-    with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=listener) as proxy:
         with proxy.connect() as one, proxy.connect() as two:
             for sock in (one, two):
                 sock.sendall(GET)
@@ -420,8 +420,8 @@ def test_connections_over_the_limit_get_503() -> None:
 
 def test_unhealthy_backends_get_no_traffic_unless_all_are_unhealthy() -> None:
     with (
-        Origin(answering(response(b"a"))) as a,
-        Origin(answering(response(b"b"))) as b,
+        Origin(response_script(response(b"a"))) as a,
+        Origin(response_script(response(b"b"))) as b,
         Proxy([a, b], upstream=Upstream("app", checked=True)) as proxy,
         proxy.connect() as sock,
     ):
@@ -443,9 +443,9 @@ def test_unhealthy_backends_get_no_traffic_unless_all_are_unhealthy() -> None:
 def test_first_healthy_backend_does_not_get_all_traffic() -> None:
     """Regression: after a start or a new health check, one backend briefly got everything."""
     with (
-        Origin(answering(response(b"a"))) as a,
-        Origin(answering(response(b"b"))) as b,
-        Origin(answering(response(b"c"))) as c,
+        Origin(response_script(response(b"a"))) as a,
+        Origin(response_script(response(b"b"))) as b,
+        Origin(response_script(response(b"c"))) as c,
         Proxy([a, b], upstream=Upstream("app", checked=True)) as proxy,
     ):
         proxy.install(verdicts={a.address: Health.HEALTHY, b.address: Health.CHECKING})

@@ -15,26 +15,29 @@ import pytest
 from lb.balance.retry import REPLAY_BYTES_MAX
 from lb.model import Endpoint, Listener, Respond, Route, Upstream
 from lb.proxy import live_config
-from lb.proxy.backends import http1 as backend_http1
+from lb.proxy.backends import http1
 from wire.harness import (
     DEADLINE_S,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.plugin_harness import hooked
+from wire.plugin_harness import proxy_with_hooks
 
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 
 
 def test_request_and_response_are_forwarded() -> None:
-    with Origin(answering(response(b"hello", b"X-Kept: 1"))) as origin, Proxy([origin]) as proxy:
+    with (
+        Origin(response_script(response(b"hello", b"X-Kept: 1"))) as origin,
+        Proxy([origin]) as proxy,
+    ):
         answer = proxy.talk(
             b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n"
         )
@@ -80,7 +83,11 @@ def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
         b"Via: 1.0 other",
     ]
     answered = response(b"ok", b"Connection: X-Gone", b"X-Gone: 1", b"Keep-Alive: timeout=9")
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(answered)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(b"\r\n".join(sent) + b"\r\n\r\n")
         head, _ = read_response(sock)
 
@@ -101,7 +108,7 @@ def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
 
 
 def test_identical_requests_get_their_own_client_address() -> None:
-    with Origin(answering(response(b"ok"))) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response(b"ok"))) as origin, Proxy([origin]) as proxy:
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
             with socket.create_connection(
                 ("127.0.0.1", proxy.port), DEADLINE_S, (address, 0)
@@ -135,8 +142,8 @@ def test_underscore_headers_are_allowed_unless_they_alias_another() -> None:
     """
     upstream = Upstream("app", underscores_in_headers=True)
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hook}, upstream=upstream) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hook}, upstream=upstream) as proxy,
     ):
         assert proxy.talk(b"\r\n".join(sent) + b"\r\n\r\n").startswith(b"HTTP/1.1 200 ")
 
@@ -169,7 +176,10 @@ def test_underscore_metadata_cannot_spoof_a_plugin_header() -> None:
         req.headers.remove("X-Login-Meta-Is-Admin")
         req.headers.set("X-Login-Meta-User-Id", "7")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hook}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hook}) as proxy,
+    ):
         assert proxy.talk(b"\r\n".join(sent) + b"\r\n\r\n").startswith(b"HTTP/1.1 200 ")
 
     [request] = origin.requests
@@ -181,7 +191,7 @@ def test_underscore_metadata_cannot_spoof_a_plugin_header() -> None:
 
 def test_keep_alive_works_on_both_sides() -> None:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin]) as proxy,
         proxy.connect() as sock,
     ):
@@ -194,7 +204,11 @@ def test_keep_alive_works_on_both_sides() -> None:
 
 
 def test_changed_headers_are_parsed_again() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         for name in (b"one", b"two", b"two", b"one"):
             sock.sendall(b"GET / HTTP/1.1\r\nHost: %b.example\r\n\r\n" % name)
             read_response(sock)
@@ -233,7 +247,11 @@ def test_thousands_of_pipelined_requests_with_local_responses() -> None:
 @pytest.mark.parametrize("chunked", [False, True])
 def test_uploads(size: int, chunked: bool) -> None:
     body = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         if chunked:
             framed = b"".join(
                 b"%X;ext=1\r\n%b\r\n" % (len(piece), piece)
@@ -265,13 +283,13 @@ def test_uploads(size: int, chunked: bool) -> None:
         assert got == body
 
 
-def unchunk(octets: bytes) -> bytes:
+def unchunk(data: bytes) -> bytes:
     pieces = []
-    while octets:
-        line, _, octets = octets.partition(b"\r\n")
+    while data:
+        line, _, data = data.partition(b"\r\n")
         size = int(line, 16)
-        pieces.append(octets[:size])
-        octets = octets[size + 2 :]
+        pieces.append(data[:size])
+        data = data[size + 2 :]
     return b"".join(pieces)
 
 
@@ -282,7 +300,7 @@ CHUNKED = (
 
 
 def test_chunked_response_is_rechunked() -> None:
-    with Origin(answering(CHUNKED)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(CHUNKED)) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(GET_CLOSE)
 
         head, _, body = answer.partition(b"\r\n\r\n")
@@ -295,7 +313,7 @@ def test_chunked_response_is_rechunked() -> None:
 
 
 def test_http10_client_gets_no_chunks_and_a_close() -> None:
-    with Origin(answering(CHUNKED)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(CHUNKED)) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
 
     head, _, body = answer.partition(b"\r\n\r\n")
@@ -333,8 +351,12 @@ def test_close_delimited_body_is_sent_chunked() -> None:
 def test_responses_without_a_body_keep_the_connection(
     method: bytes, answered: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backend_http1, "REST_S", 0.0)
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    monkeypatch.setattr(http1, "REUSE_DELAY_S", 0.0)
+    with (
+        Origin(response_script(answered)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         for _ in range(3):
             sock.sendall(method + b" / HTTP/1.1\r\nHost: a\r\n\r\n")
             received = b""
@@ -346,7 +368,7 @@ def test_responses_without_a_body_keep_the_connection(
 
 def test_interim_responses_skip_http10_clients() -> None:
     answered = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + response()
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
         new = proxy.talk(GET_CLOSE)
         old = proxy.talk(b"GET / HTTP/1.0\r\n\r\n")
 
@@ -391,7 +413,7 @@ def test_early_response_reaches_a_sending_client() -> None:
 
 
 def test_half_closed_client_gets_its_response() -> None:
-    still = answering(response(b"still"))
+    still = response_script(response(b"still"))
     with Origin(still) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         sock.shutdown(socket.SHUT_WR)
@@ -399,7 +421,7 @@ def test_half_closed_client_gets_its_response() -> None:
 
 
 def test_absolute_form_decides_the_host() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         proxy.talk(
             b"GET http://real.example/p?q HTTP/1.1\r\nHost: other\r\nConnection: close\r\n\r\n"
         )
@@ -416,7 +438,7 @@ def test_absolute_form_decides_the_host() -> None:
 )
 def test_host_policy(policy: str, host: bytes | None) -> None:
     upstream = Upstream("app", host_header=policy)
-    with Origin(answering(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
         proxy.talk(GET_CLOSE)
 
     expected = host or origin.address.encode()
@@ -431,7 +453,7 @@ def test_routing_and_local_responses() -> None:
     ]
     listener = Listener("web", ("127.0.0.1:0",), upstream=None, ready_path="/-/ready")
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener, routes=routes) as proxy,
         proxy.connect() as sock,
     ):
@@ -440,11 +462,18 @@ def test_routing_and_local_responses() -> None:
             sock.sendall(b"GET %b HTTP/1.1\r\nHost: a\r\n\r\n" % target)
             answers.append(read_response(sock))
 
-    heads = [head for head, _ in answers]
-    assert [head[9:12] for head in heads] == [b"308", b"405", b"404", b"200", b"308", b"400"]
-    assert b"\r\nLocation: https://new.example/" in heads[0]
-    assert b"\r\nAllow: POST" in heads[1]
-    assert b"Proxy-Status: lb-00000000; error=http_request_denied" in heads[2]
+    header_blocks = [head for head, _ in answers]
+    assert [head[9:12] for head in header_blocks] == [
+        b"308",
+        b"405",
+        b"404",
+        b"200",
+        b"308",
+        b"400",
+    ]
+    assert b"\r\nLocation: https://new.example/" in header_blocks[0]
+    assert b"\r\nAllow: POST" in header_blocks[1]
+    assert b"Proxy-Status: lb-00000000; error=http_request_denied" in header_blocks[2]
     assert not origin.requests
 
 
@@ -458,7 +487,7 @@ def test_route_cache_matches_the_routes_before_and_after_a_reload() -> None:
     )
     listener = Listener("web", ("127.0.0.1:0",), upstream=None, ready_path="/-/ready")
     with (
-        Origin(answering(response(b"app"))) as origin,
+        Origin(response_script(response(b"app"))) as origin,
         Proxy([origin], listener=listener, routes=routes) as proxy,
         proxy.connect() as sock,
     ):
@@ -486,28 +515,28 @@ def test_route_cache_matches_the_routes_before_and_after_a_reload() -> None:
 
 
 def test_route_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live_config, "KNOWN_ROUTES_MAX", 3)
+    monkeypatch.setattr(live_config, "ROUTE_CACHE_MAX", 3)
     routes = [Route("a", path="/a", upstream="app"), Route("b", path="/b", upstream="app")]
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], routes=routes) as proxy,
         proxy.connect() as sock,
     ):
-        long = "x" * live_config.PLACE_KNOWN_MAX
+        long = "x" * live_config.ROUTE_KEY_BYTES_MAX
         for number in range(10):
             places = ("GET", f"/a/{number}", "a"), ("GET", f"/a/{long}", "a")
             for method, path, host in (*places, ("GET", "/a", long), (long, "/a", "a")):
                 sock.sendall(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
                 read_response(sock)
-            known = proxy.call(lambda: list(proxy.server.config.known_routes))
+            known = proxy.call(lambda: list(proxy.server.config.route_cache))
             assert 0 < len(known) <= 3
             assert all(sum(map(len, place)) < 99 for place in known)
 
 
 def test_config_swap_applies_to_open_client_connections() -> None:
     with (
-        Origin(answering(response(b"one"))) as one,
-        Origin(answering(response(b"two"))) as two,
+        Origin(response_script(response(b"one"))) as one,
+        Origin(response_script(response(b"two"))) as two,
         Proxy([one]) as proxy,
         proxy.connect() as sock,
     ):
@@ -525,7 +554,7 @@ def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
         b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nX-Forwarded-For: 6.6.6.6, 203.0.113.5"
         b"\r\nX-Forwarded-Proto: https\r\nX-Request-ID: abc\r\n\r\n"
     )
-    with Origin(answering(response())) as origin:
+    with Origin(response_script(response())) as origin:
         with Proxy([origin], listener=listener) as proxy:
             proxy.talk(claims)
         with Proxy([origin]) as proxy:
@@ -545,7 +574,7 @@ def test_removing_a_trusted_proxy_affects_open_connections() -> None:
     listener = Listener("web", ("127.0.0.1:0",), upstream="app", trusted_proxies=("127.0.0.0/8",))
     claims = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.5\r\n\r\n"
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener) as proxy,
         proxy.connect() as sock,
     ):
@@ -565,9 +594,9 @@ def test_removing_a_trusted_proxy_affects_open_connections() -> None:
 def test_acme_challenge_is_forwarded_while_other_paths_redirect(tmp_path: Path) -> None:
     """The CA requests a file over plain HTTP, and an ordinary file server responds."""
     token = "J5lJ_2bZ-q0Yk9xv1nq0JcLk7m9wY2-3fR8uT1o4eHs"
-    folder = tmp_path / ".well-known" / "acme-challenge"
-    folder.mkdir(parents=True)
-    (folder / token).write_text(f"{token}.thumbprint")
+    work_dir = tmp_path / ".well-known" / "acme-challenge"
+    work_dir.mkdir(parents=True)
+    (work_dir / token).write_text(f"{token}.thumbprint")
 
     class Files(SimpleHTTPRequestHandler):
         def __init__(self, *words: Any) -> None:

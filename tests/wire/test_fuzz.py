@@ -158,12 +158,12 @@ class FakeContext:
         body = b""
         while not isinstance(event := parser.next_event(), h11.EndOfMessage):
             if event is h11.NEED_DATA:
-                octets = connection.sock.recv(65_536)
-                if not octets:  # The request was truncated.
+                data = connection.sock.recv(65_536)
+                if not data:  # The request was truncated.
                     if request is not None:
                         self._note(request, None)
                     return False
-                parser.receive_data(octets)
+                parser.receive_data(data)
             elif isinstance(event, h11.Request):
                 request = event
             else:
@@ -215,32 +215,32 @@ def rounds() -> Iterator[int]:
         yield done
 
 
-def cut(octets: bytes, places: Sequence[int]) -> list[bytes]:
+def cut(data: bytes, places: Sequence[int]) -> list[bytes]:
     """Split data at the given offsets, modulo its length."""
-    at = sorted({place % (len(octets) + 1) for place in places} | {0, len(octets)})
-    return [octets[a:b] for a, b in pairwise(at)]
+    at = sorted({place % (len(data) + 1) for place in places} | {0, len(data)})
+    return [data[a:b] for a, b in pairwise(at)]
 
 
-def mutate(octets: bytes, others: Sequence[bytes], rng: random.Random) -> bytes:
+def mutate(data: bytes, others: Sequence[bytes], rng: random.Random) -> bytes:
     """Apply one to three random mutations."""
     for _ in range(rng.randint(1, 3)):
-        at = rng.randint(0, len(octets))
-        end = min(len(octets), at + rng.randint(1, 8))
+        at = rng.randint(0, len(data))
+        end = min(len(data), at + rng.randint(1, 8))
         match rng.randrange(6):
             case 0:
-                octets = octets[:at] + bytes([rng.randrange(256)]) + octets[at + 1 :]
+                data = data[:at] + bytes([rng.randrange(256)]) + data[at + 1 :]
             case 1:
-                octets = octets[:at] + octets[end:]
+                data = data[:at] + data[end:]
             case 2:
-                octets = octets[:end] + octets[at:]
+                data = data[:end] + data[at:]
             case 3:
-                octets = octets[:at] + rng.choice(WORDS) + octets[end:]
+                data = data[:at] + rng.choice(WORDS) + data[end:]
             case 4:
-                line = octets.find(b"\r\n", at) + 2
-                octets = octets[:line] + rng.choice(WORDS) + octets[line:]
+                line = data.find(b"\r\n", at) + 2
+                data = data[:line] + rng.choice(WORDS) + data[line:]
             case _:
-                octets = octets[:at] + rng.choice(others)
-    return octets
+                data = data[:at] + rng.choice(others)
+    return data
 
 
 def check_what_a_client_got(answer: bytes, method: bytes) -> None:
@@ -279,7 +279,7 @@ requests = st.builds(
 class Good(NamedTuple):
     """A valid request, with the header value and body that the backend must receive."""
 
-    octets: bytes
+    raw: bytes
     value: bytes
     body: bytes
 
@@ -324,7 +324,7 @@ def test_valid_requests_arrive_however_they_are_split(tmp_path: Path) -> None:
         @given(st.lists(good_requests, min_size=1, max_size=4), places)
         def run(sent: list[Good], where: list[int]) -> None:
             before = len(bench.seen)
-            bench.send(cut(b"".join(each.octets for each in sent), where), "half")
+            bench.send(cut(b"".join(each.raw for each in sent), where), "half")
             came = [each for each in bench.seen[before:] if each.target != "/alive"]
             values = [dict(each.fields)[b"x-own"] for each in came]
             assert [(value, each.body) for value, each in zip(values, came, strict=True)] == [

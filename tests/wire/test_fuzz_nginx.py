@@ -42,7 +42,7 @@ def nginx(folder: Path) -> Iterator[int]:
         pytest.skip("nginx is not installed: it comes with `make test`")
     port, inner = free_ports(2)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    folders = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    directories = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     (folder / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off;
 worker_processes 1;
@@ -50,7 +50,7 @@ pid {folder}/nginx.pid;
 error_log {folder}/error.log;
 events {{ worker_connections 512; }}
 http {{
-  {folders}
+  {directories}
   log_format read escape=json '{{"id":"$http_x_request_id","method":"$request_method",'
     '"target":"$request_uri","host":"$http_host","body":"$request_body","status":"$status",'
     '"line":"$request"}}';
@@ -75,7 +75,7 @@ class FakeContext:
     """A proxy in front of nginx, with access to both logs."""
 
     def __init__(self, folder: Path, port: int) -> None:
-        self.folder = folder
+        self.directory = folder
         timeouts = UpstreamTimeouts(response_header=5.0, stall=5.0)
         self.proxy = Proxy(
             [Endpoint("nginx", f"127.0.0.1:{port}")],
@@ -95,11 +95,11 @@ class FakeContext:
             return read_all(sock)
 
     def ours(self) -> dict[str, dict[str, Any]]:
-        lines = map(json.loads, (self.folder / "access.log").read_bytes().splitlines())
+        lines = map(json.loads, (self.directory / "access.log").read_bytes().splitlines())
         return {line["id"]: line for line in lines if line["tries"]}
 
     def theirs(self) -> list[dict[str, Any]]:
-        text = (self.folder / "read.log").read_text(errors="surrogateescape")
+        text = (self.directory / "read.log").read_text(errors="surrogateescape")
         return [json.loads(line, strict=False) for line in text.splitlines()]
 
 
@@ -153,8 +153,8 @@ def test_mutants_read_by_nginx(tmp_path: Path) -> None:
 
 def test_the_corpus_read_by_nginx(tmp_path: Path) -> None:
     with bench(tmp_path) as made:
-        for octets in INPUTS.values():
-            made.send([octets])
+        for data in INPUTS.values():
+            made.send([data])
 
 
 def test_bodies_arrive_unchanged(tmp_path: Path) -> None:
@@ -167,14 +167,14 @@ def test_bodies_arrive_unchanged(tmp_path: Path) -> None:
             digests.append(hashlib.sha256(body).hexdigest())
             head = b"POST /%d HTTP/1.1\r\nHost: a\r\n" % number
             if number % 2:
-                octets = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+                data = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
             else:
                 parts = [
                     each for each in cut(body, [rng.randrange(3000) for _ in range(3)]) if each
                 ]
                 chunks = b"".join(b"%x;a=b\r\n%b\r\n" % (len(part), part) for part in parts)
-                octets = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\n\r\n"
-            pieces = cut(octets, [rng.randrange(4000) for _ in range(rng.randint(0, 4))])
+                data = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\n\r\n"
+            pieces = cut(data, [rng.randrange(4000) for _ in range(rng.randint(0, 4))])
             assert made.send(pieces).startswith(b"HTTP/1.1 200 ")
         arrived = {
             line["target"]: hashlib.sha256(line["body"].encode()).hexdigest()

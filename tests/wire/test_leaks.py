@@ -22,7 +22,7 @@ from lb.model import (
     UpstreamLimits,
     UpstreamTimeouts,
 )
-from lb.proxy.clients import http1 as client_http1
+from lb.proxy.clients import http1
 from lb.proxy.sockets import deadlines
 from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, read_response, until
 from wire.inputs import INPUTS
@@ -46,17 +46,17 @@ TOKEN: Final = re.compile(rb"X-Whose: ([0-9]+)")
 @pytest.fixture(autouse=True)
 def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deadlines, "TICK_S", 0.02)
-    monkeypatch.setattr(client_http1, "LINGER_S", 0.05)
+    monkeypatch.setattr(http1, "LINGER_S", 0.05)
 
 
-def send(proxy: Proxy, octets: bytes, way: str) -> None:
+def send(proxy: Proxy, data: bytes, way: str) -> None:
     with proxy.connect() as sock, suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if way == "cut":
-            for at in range(0, len(octets), max(1, len(octets) // 7)):
-                sock.sendall(octets[at : at + max(1, len(octets) // 7)])
+            for at in range(0, len(data), max(1, len(data) // 7)):
+                sock.sendall(data[at : at + max(1, len(data) // 7)])
         else:
-            sock.sendall(octets if way == "whole" else octets[: len(octets) * 2 // 3])
+            sock.sendall(data if way == "whole" else data[: len(data) * 2 // 3])
         if way == "reset":
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         else:
@@ -76,10 +76,10 @@ def left(proxy: Proxy) -> dict[str, int]:
         return {
             "clients": len(board.clients),
             "open": sum(each.open for each in limits),
-            "turned away": sum(each.turned_away for each in limits),
-            "addresses": sum(each.networks for each in limits),
+            "turned away": sum(each.rejected for each in limits),
+            "addresses": sum(each.network_count for each in limits),
             "exchanges": upstream.active,
-            "in flight": sum(each.running for each in proxy.backends),
+            "in flight": sum(each.active_requests for each in proxy.backends),
             "retrying": upstream.budget.retrying,
             "queue": len(upstream._queue),
             "full": len(upstream._full),
@@ -166,8 +166,8 @@ def test_no_client_gets_another_clients_response() -> None:
         good = [threading.Thread(target=behave, args=(proxy, who)) for who in range(3)]
         for each in good:
             each.start()
-        for octets in [*INPUTS.values(), *REQUESTS]:
-            send(proxy, octets, "whole")
+        for data in [*INPUTS.values(), *REQUESTS]:
+            send(proxy, data, "whole")
         stop.set()
         for each in good:
             each.join(DEADLINE_S)

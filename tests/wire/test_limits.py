@@ -11,7 +11,7 @@ import pytest
 
 from lb.model import ListenerLimits, Route
 from lb.proxy import live_config
-from wire.harness import GET, LISTENER, Origin, Proxy, answering, read_response, response
+from wire.harness import GET, LISTENER, Origin, Proxy, read_response, response, response_script
 
 LIMITS = ListenerLimits(connections=2, header_size=2048, headers=10, request_line=200)
 ROUTES = [Route("up", path="/", upstream="app", body_max=10)]
@@ -41,13 +41,13 @@ def test_a_request_over_a_limit(
     log = tmp_path / "access.log"
     listener = replace(LISTENER, limits=LIMITS)
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener, routes=ROUTES, log=str(log)) as proxy,
     ):
         answer = proxy.talk(octets)
         assert answer.startswith(b"HTTP/1.1 %d " % status), answer
         assert limit.encode() in answer, "it names the key"
-        assert proxy.reading.refresh().by("lb_limit_rejections_total", "listener", "limit") == {
+        assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "listener", "limit") == {
             ("web", limit): 1
         }
         assert not origin.requests
@@ -66,10 +66,10 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
             answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 503 ")
         assert b"listener.web.limits.connections" in answer
-        assert proxy.reading.refresh().by("lb_limit_rejections_total", "limit") == {
+        assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit") == {
             ("connections",): 1
         }
-        refused = proxy.reading.by("lb_connections_refused_total", "reason")
+        refused = proxy.reading.sum_by("lb_connections_refused_total", "reason")
         assert refused == {("limit",): 1}
     [*_, line] = map(json.loads, log.read_text().splitlines())
     assert (line["status"], line["outcome"]) == (503, "resource_limited")
@@ -77,21 +77,23 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
 
 def test_malformed_request_is_not_counted_as_a_limit_rejection() -> None:
     """Regression: the hint was reported as a setting, "listener.web.write % as %25"."""
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(request(b"GET /% HTTP/1.1"))
         assert answer.startswith(b"HTTP/1.1 400 ")
         assert b"(write % as %25)" in answer
-        assert not proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
+        assert not proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit")
 
 
 def test_every_upstream_is_visited_when_there_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    many: dict[Any, Any] = {number: number for number in range(live_config.SEEN_AT_ONCE + 7)}
+    many: dict[Any, Any] = {number: number for number in range(live_config.UPSTREAMS_PER_TICK + 7)}
 
     def look() -> list[Any]:
         with monkeypatch.context() as patch:
             patch.setattr(config, "upstreams", many)
-            return [each for _ in range(live_config.TURNS) for each in config._whose_turn()]
+            return [
+                each for _ in range(live_config.TICK_SHARDS) for each in config._upstreams_due()
+            ]
 
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         config = proxy.server.config
         assert sorted(proxy.call(look)) == list(many)

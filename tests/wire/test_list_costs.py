@@ -18,31 +18,31 @@ import pytest
 from cost import cpu_seconds
 
 from lb.errors import AccordError, BackendError, ClientError
-from lb.http.cache_policy import tags_of
-from lb.http.client_info import HOPS_MAX, behind, direct
-from lb.http.conditional import Conditions, select
-from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, list_items, without_cookies
+from lb.http.cache_policy import parse_cache_tags
+from lb.http.client_info import HOPS_MAX, direct_client, forwarded_client
+from lb.http.conditional import Conditions, evaluate_conditions
+from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, remove_cookies, split_list_header
 from lb.http.headers import Headers
-from lb.http.long_lived import may_be_late
+from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, cookie_value
-from lb.http.paths import normalise, percent_decoded, plainest
-from lb.http.static_paths import codings_taken, name_below, takes_pages
+from lb.http.paths import normalise_aggressively, normalise_path, percent_decode
+from lb.http.static_paths import accepted_encodings, accepts_html, resolve_file_name
 from lb.http1 import parser as heads
 from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedBody, FramingError
-from lb.http1.parser import CONNECTION_OPTIONS_MAX, read_request_head
-from lb.http1.start_lines import judge_request_begun, judge_response_begun
+from lb.http1.parser import CONNECTION_OPTIONS_MAX, parse_request_head
+from lb.http1.start_lines import validate_partial_request, validate_partial_response
 from lb.net.cidr import Networks
-from lb.net.proxy_protocol import TLVS_MAX, V2_SIGNATURE, ProxyHeaderError, read_proxy_header
+from lb.net.proxy_protocol import TLVS_MAX, V2_SIGNATURE, ProxyHeaderError, parse_proxy_header
 from lb.plugin import Request
 from lb.telemetry.access_log_format import escape
-from lb.testing import Origin, call, make
+from lb.testing import FakeRequestSource, call, make
 
 HEAD_BYTES: Final = 28_000
 LINE_BYTES: Final = 7_900
 TIMES_MAX: Final = 10  # Relative to parsing ordinary headers, half of a request's cost.
 TRIES: Final = 20
 PLUGINS: Final = Path(__file__).parents[2] / "plugins"
-PROXY: Final = direct("10.0.0.1")
+PROXY: Final = direct_client("10.0.0.1")
 TRUSTED: Final = Networks(["10.0.0.0/8", "fd00::/8"])
 SECRET: Final = "s" * 32
 NUMBERS: Final = count()  # Makes each input distinct, so that no memoized result is measured.
@@ -56,7 +56,7 @@ def many(item: bytes, size: int = HEAD_BYTES) -> bytes:
 
 def read(lines: bytes = b"A: b", target: bytes = b"/", method: bytes = b"GET") -> RequestHead:
     data = b"%b %b HTTP/1.1\r\nHost: a\r\n%b\r\n\r\n" % (method, target, lines)
-    return read_request_head(data, None, 8192, 100)
+    return parse_request_head(data, None, 8192, 100)
 
 
 def ordinary() -> object:
@@ -67,22 +67,22 @@ def ordinary() -> object:
 
 def late(lines: bytes = b"A: b", target: bytes = b"/") -> Work:
     head = read(lines, target, b"POST")
-    return lambda: may_be_late(head)
+    return lambda: is_long_poll(head)
 
 
 def path(item: bytes, last: str = "") -> Work:
     text = many(item, LINE_BYTES).decode() + last
-    return lambda: plainest(normalise(f"/{next(NUMBERS)}{text}"))
+    return lambda: normalise_aggressively(normalise_path(f"/{next(NUMBERS)}{text}"))
 
 
 def forwarded(entry: bytes) -> Work:
     lines = b"\r\nX-Forwarded-For: %b\r\n" % many(entry).rstrip(b",")
-    return lambda: behind(lines, PROXY, TRUSTED)
+    return lambda: forwarded_client(lines, PROXY, TRUSTED)
 
 
 def conditional(line: bytes) -> Work:
     asked = Conditions(b"\r\n" + line)
-    return lambda: select(b"GET", asked, etag=b'"x"', modified=b"", size=10)
+    return lambda: evaluate_conditions(b"GET", asked, etag=b'"x"', modified=b"", size=10)
 
 
 @cache
@@ -93,7 +93,7 @@ def bearer() -> bytes:
 
 def plugin(name: str, config: dict[str, Any], lines: bytes, target: bytes = b"/") -> Work:
     made: Any = make(PLUGINS / f"{name}.py", config)
-    origin = Origin(read(lines, target), PROXY, ("web", "r", "app"), b"id", ())
+    origin = FakeRequestSource(read(lines, target), PROXY, ("web", "r", "app"), b"id", ())
     return lambda: made.on_request(Request(origin))
 
 
@@ -130,11 +130,11 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "Accept of parameters": lambda: late(b"Accept: " + many(b"text/;")),
     "Prefer": lambda: late(b"Prefer: " + many(b"await=")),
     "a path that may be an API's": lambda: late(target=many(b"/", LINE_BYTES)),
-    "Accept for a missing file": calling(takes_pages, [many(b",")]),
+    "Accept for a missing file": calling(accepts_html, [many(b",")]),
     "Accept-Encoding for a file": lambda: (
-        lambda: codings_taken([many(b","), b"%d" % next(NUMBERS)])
+        lambda: accepted_encodings([many(b","), b"%d" % next(NUMBERS)])
     ),
-    "Cache-Groups": calling(tags_of, b'\r\nCache-Groups: "' + many(b'\\"', LINE_BYTES)),
+    "Cache-Groups": calling(parse_cache_tags, b'\r\nCache-Groups: "' + many(b'\\"', LINE_BYTES)),
     "Connection": calling(read, b"Connection: " + many(b",")),
     "Connection lines": calling(read, b"\r\n".join([b"Connection: " + b"a," * 140] * 95)),
     "TE lines": calling(read, b"\r\n".join([b"TE: " + b"," * 280] * 95)),
@@ -142,7 +142,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "names that look alike": lookalikes,
     "Cookie": calling(cookie_value, b"\r\nCookie: %bid\r\n" % many(b";"), b"id"),
     "Cookie of names": calling(cookie_value, b"\r\nCookie: %b\r\n" % many(b"id;"), b"id"),
-    "Cookie to filter": calling(without_cookies, [many(b";").decode()], ["id"]),
+    "Cookie to filter": calling(remove_cookies, [many(b";").decode()], ["id"]),
     "X-Forwarded-For": lambda: forwarded(b"::ffff:10.0.0.2,"),
     "X-Forwarded-For with ports": lambda: forwarded(b"[fd00:1:2:3:4:5:6:7]:80,"),
     "X-Forwarded-For of one entry": lambda: forwarded(b"1:"),
@@ -153,7 +153,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "escapes": lambda: path(b"%2f"),
     "nested escapes": lambda: path(b"%2541"),
     "parameters": lambda: path(b"/;"),
-    "escapes in a file name": calling(name_below, b"/" + many(b"%C3%A9", LINE_BYTES), ""),
+    "escapes in a file name": calling(resolve_file_name, b"/" + many(b"%C3%A9", LINE_BYTES), ""),
     "a target beyond ASCII": calling(read, b"A: b", b"/" + many(b"\xff")),
     "a logged header": calling(escape, many(b'\xff"\t')),
     "jwt: another scheme": lambda: jwt(b"Authorization: " + many(b"ew-") + b" .."),
@@ -192,9 +192,9 @@ def test_cost_is_close_to_that_of_ordinary_headers(name: str) -> None:
 @pytest.mark.parametrize(
     ("check", "start"),
     [
-        (judge_request_begun, b""),
-        (judge_response_begun, b"HTTP/1.1 200 OK\r\nA: "),
-        (judge_response_begun, b"HTTP/1.1 200 OK\nA: "),
+        (validate_partial_request, b""),
+        (validate_partial_response, b"HTTP/1.1 200 OK\r\nA: "),
+        (validate_partial_response, b"HTTP/1.1 200 OK\nA: "),
     ],
 )
 def test_one_more_header_byte_does_not_rescan_the_others(
@@ -213,7 +213,7 @@ def test_a_bare_line_end_is_found_however_a_response_is_split(rest: bytes) -> No
 
     def receive(step: int) -> None:
         for seen in range(0, len(data), step):
-            judge_response_begun(data[: seen + step], seen)
+            validate_partial_response(data[: seen + step], seen)
 
     for step in (1, 2, 3, len(data)):
         with pytest.raises(BackendError, match="bare"):
@@ -223,8 +223,8 @@ def test_a_bare_line_end_is_found_however_a_response_is_split(rest: bytes) -> No
 def test_the_client_is_found_behind_the_longest_chain_that_is_examined() -> None:
     def client(proxies: int) -> tuple[str, bytes]:
         chain = b"198.51.100.1, 203.0.113.9" + b", 10.0.0.2" * proxies
-        info = behind(b"\r\nX-Forwarded-For: %b\r\n" % chain, PROXY, TRUSTED)
-        return info.address, info.chain.removeprefix(chain)
+        info = forwarded_client(b"\r\nX-Forwarded-For: %b\r\n" % chain, PROXY, TRUSTED)
+        return info.address, info.forwarded_for.removeprefix(chain)
 
     assert client(HOPS_MAX - 1) == ("203.0.113.9", b", 10.0.0.1")
     assert client(HOPS_MAX) == ("10.0.0.2", b", 10.0.0.1")
@@ -234,40 +234,40 @@ def test_the_client_is_found_behind_the_longest_chain_that_is_examined() -> None
 def test_too_many_connection_options_are_refused_and_never_ignored() -> None:
     others = b",".join(b"a%d" % each for each in range(CONNECTION_OPTIONS_MAX - 1))
     lines = b"Connection: %b\r\nConnection: X-Hop\r\nX-Hop: 1" % others
-    assert read(lines).fields.kept == b""
+    assert read(lines).fields.forwarded == b""
     lines += b"\r\nConnection: one-more"
     with pytest.raises(ClientError, match="more than 128 options"):
         read(lines)
     with pytest.raises(BackendError, match="more than 128 options"):
-        heads.read_response_fields(b"\r\n%b\r\n" % lines)
+        heads.parse_response_fields(b"\r\n%b\r\n" % lines)
 
 
 def test_items_beyond_the_limit_are_ignored() -> None:
-    assert list_items([b"A ," * (LIST_ITEMS_MAX - 1) + b" b", b"c"])[-2:] == [b"a", b"b"]
+    assert split_list_header([b"A ," * (LIST_ITEMS_MAX - 1) + b" b", b"c"])[-2:] == [b"a", b"b"]
 
 
 def test_a_cookie_cannot_hide_behind_many_others() -> None:
     others = "a=b; " * COOKIES_MAX * 2
     assert cookie_value(f"\r\nCookie: {others}id = 7 \r\n".encode(), b"id") == b"7"
-    assert "id" not in (without_cookies([others + "id=7"], ["id"]) or "id")
-    assert without_cookies(["id=7; " + others + "c=d"], ["id"]) == others + "c=d"
+    assert "id" not in (remove_cookies([others + "id=7"], ["id"]) or "id")
+    assert remove_cookies(["id=7; " + others + "c=d"], ["id"]) == others + "c=d"
 
 
 def test_percent_decoding_takes_backslashes_and_malformed_escapes() -> None:
-    assert percent_decoded("\\x41\\%5c%C3%A9é%%41%4z%") == "\\x41\\\\éé?A?z?".encode()
+    assert percent_decode("\\x41\\%5c%C3%A9é%%41%4z%") == "\\x41\\\\éé?A?z?".encode()
 
 
 def test_long_header_names_are_not_remembered() -> None:
     name = b"x" * 10_000
     read(name + b": a")
-    assert name not in heads._rules_of_requests
+    assert name not in heads._request_rule_memo
 
 
 def test_trailer_fields_are_limited() -> None:
     body = b"0\r\n" + b"a:\r\n" * TRAILER_FIELDS_MAX
-    assert ChunkedBody().take(body + b"\r\n")[1] == b""
+    assert ChunkedBody().feed(body + b"\r\n")[1] == b""
     with pytest.raises(FramingError, match="trailer fields"):
-        ChunkedBody().take(body + b"a:\r\n\r\n")
+        ChunkedBody().feed(body + b"a:\r\n\r\n")
 
 
 def test_proxy_protocol_tlvs_are_limited() -> None:
@@ -275,9 +275,9 @@ def test_proxy_protocol_tlvs_are_limited() -> None:
         rest = bytes(12) + b"\x04\0\0" * padding + b"\x20\0\x01\x01"
         return V2_SIGNATURE + b"\x21\x11" + len(rest).to_bytes(2, "big") + rest
 
-    found = read_proxy_header(header(TLVS_MAX - 1))
+    found = parse_proxy_header(header(TLVS_MAX - 1))
     assert found is not None
-    assert found.ends is not None
-    assert found.ends.tls
+    assert found.addresses is not None
+    assert found.addresses.tls
     with pytest.raises(ProxyHeaderError, match="TLVs"):
-        read_proxy_header(header(TLVS_MAX))
+        parse_proxy_header(header(TLVS_MAX))

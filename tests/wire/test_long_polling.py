@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from lb.http import long_lived as quiet
+from lb.http import long_lived
 from lb.model import Upstream, UpstreamTimeouts
 from wire.harness import DEADLINE_S, GET, Connection, Origin, Proxy, read_response, response, until
 
@@ -79,7 +79,7 @@ def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: b
     ],
 )
 def test_streaming_requests_are_recognised_by_their_target(target: bytes, follows: bool) -> None:
-    assert quiet.follows(target) is follows
+    assert long_lived.is_watch_target(target) is follows
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_long_polls_are_exempt_from_the_response_header_timeout(request_: bytes)
     ],
 )
 def test_long_polls_are_recognised_by_their_target(target: bytes, polls: bool) -> None:
-    assert quiet.polls(target) is polls
+    assert long_lived.is_long_poll_target(target) is polls
 
 
 def test_long_poll_gets_the_normal_timeout_once_its_client_closes() -> None:

@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 from lb.model import Drain, Endpoint, Outlier, State, Upstream
-from wire.harness import Connection, Origin, Proxy, answering, response, until
-from wire.plugin_harness import hooked
+from wire.harness import Connection, Origin, Proxy, response, response_script, until
+from wire.plugin_harness import proxy_with_hooks
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx"
@@ -61,7 +61,7 @@ def test_one_trial_request_decides_whether_a_backend_returns() -> None:
     moody = Moody()
     with (
         Origin(moody.script) as bad,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good], upstream=Upstream("app", outlier=RULE)) as proxy,
     ):
         eject_first(proxy, moody)
@@ -79,7 +79,7 @@ def test_ejected_backend_is_probed_with_a_get_rather_than_a_post() -> None:
     moody = Moody()
     with (
         Origin(moody.script) as bad,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good], upstream=Upstream("app", outlier=RULE)) as proxy,
     ):
         eject_first(proxy, moody)
@@ -98,7 +98,7 @@ def test_ejected_backend_is_used_if_all_others_refuse() -> None:
     rule = Outlier(errors=3, within=10.0, eject=600.0, ejected_max=0.5)
     with (
         Origin(moody.script) as back,
-        Origin(answering(response(b"good", b"Connection: close"))) as good,
+        Origin(response_script(response(b"good", b"Connection: close"))) as good,
         Proxy([back, good], upstream=Upstream("app", outlier=rule)) as proxy,
     ):
         eject_first(proxy, moody)
@@ -133,11 +133,11 @@ def test_client_disconnects_do_not_count_against_a_backend() -> None:
 
 def test_slow_start_applies_to_backends_added_later() -> None:
     policy = Upstream("app", slow_start=2.0)
-    body = answering(response(b"old"))
+    body = response_script(response(b"old"))
     with (
         Origin(body) as one,
         Origin(body) as two,
-        Origin(answering(response(b"new"))) as new,
+        Origin(response_script(response(b"new"))) as new,
         Proxy([one, two], upstream=policy) as proxy,
     ):
         assert weights(proxy) == {20}
@@ -152,8 +152,8 @@ def test_slow_start_applies_to_backends_added_later() -> None:
 
 def test_an_idle_connection_to_a_backend_that_drains_is_closed() -> None:
     with (
-        Origin(answering(response(b"ok"))) as origin,
-        Origin(answering(response())) as other,
+        Origin(response_script(response(b"ok"))) as origin,
+        Origin(response_script(response())) as other,
         Proxy([origin, other]) as proxy,
     ):
         until(lambda: proxy.talk(GET) and proxy.idle == 2, "both kept")
@@ -234,9 +234,12 @@ def test_weight_0_backend_gets_only_requests_that_prefer_it(state: State) -> Non
         if req.path == "/mine":
             req.prefer("b")
     """
-    with Origin(answering(response(b"a"))) as one, Origin(answering(response(b"b"))) as two:
+    with (
+        Origin(response_script(response(b"a"))) as one,
+        Origin(response_script(response(b"b"))) as two,
+    ):
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address, 0, state)]
-        with hooked(endpoints, {"one": hooks}) as proxy:
+        with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             assert {proxy.talk(GET)[-1:] for _ in range(4)} == {b"a"}
             mine = proxy.talk(GET.replace(b"/ ", b"/mine ", 1))
             assert mine[-1:] == (b"b" if state is State.ACTIVE else b"a")
@@ -255,5 +258,5 @@ def test_requests_to_a_removed_backend_can_be_aborted() -> None:
         client.sendall(GET)
         until(lambda: origin.requests, "the request")
         proxy.install(endpoints=[])
-        proxy.call(lambda: proxy.server.config.cut("app", origin.address))
+        proxy.call(lambda: proxy.server.config.abort_backend_requests("app", origin.address))
         assert b" 503 " in client.recv(65536)

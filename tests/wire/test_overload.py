@@ -21,32 +21,32 @@ from lb.balance.retry import Failure
 from lb.model import ListenerLimits, Upstream
 from lb.proxy import listener as listening
 from lb.proxy.backends.http1_pool import Http1Pool
-from lb.proxy.server import SERVERS_A_QUEUE
+from lb.proxy.server import SERVERS_PER_QUEUE
 from wire.harness import (
     GET,
     GET_CLOSE,
     LISTENER,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
 
 def held_back(proxy: Proxy) -> bool:
-    return bool(proxy.call(lambda: proxy.listeners._view[proxy.listeners._paused]))
+    return bool(proxy.call(lambda: proxy.listeners._view[proxy.listeners._paused_gauge]))
 
 
 def test_clients_over_the_limit_wait_and_are_accepted_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
     limited = replace(LISTENER, limits=ListenerLimits(connections=2))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=limited) as proxy,
         ExitStack() as stack,
     ):
@@ -74,7 +74,7 @@ def test_idle_connections_are_evicted_for_new_clients(asked: bool) -> None:
     most = 40
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=limited) as proxy,
         ExitStack() as stack,
     ):
@@ -99,7 +99,7 @@ def test_idle_connections_are_evicted_for_new_clients(asked: bool) -> None:
 
 def test_several_clients_are_accepted_per_loop_iteration() -> None:
     """Otherwise a client that connects rapidly delays all others by one iteration each time."""
-    count = 4 * SERVERS_A_QUEUE
+    count = 4 * SERVERS_PER_QUEUE
 
     async def turns_for_all() -> int:
         turns = 0
@@ -110,13 +110,17 @@ def test_several_clients_are_accepted_per_loop_iteration() -> None:
             turns += 1
         return turns
 
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        ExitStack() as stack,
+    ):
         assert proxy.call(turns_for_all) < count / 2
 
 
 def test_burst_is_accepted_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
-    most = 3 * SERVERS_A_QUEUE + 1
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
+    most = 3 * SERVERS_PER_QUEUE + 1
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
 
     def come() -> None:
@@ -124,24 +128,24 @@ def test_burst_is_accepted_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> N
             stack.enter_context(proxy.connect())
 
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=limited) as proxy,
         ExitStack() as stack,
     ):
         proxy.call(come)
         until(lambda: held_back(proxy), "the pause")
         assert proxy.clients == most
-        refused = proxy.reading.refresh().by("lb_connections_refused_total", "reason")
+        refused = proxy.reading.refresh().sum_by("lb_connections_refused_total", "reason")
         assert not any(refused.values()), "the others wait"
 
 
 @contextmanager
-def two_doors(most: int) -> Iterator[tuple[Proxy, Origin, int]]:
+def two_listeners(most: int) -> Iterator[tuple[Proxy, Origin, int]]:
     """Run a listener with two addresses; yield the proxy, the backend and the second port."""
     second = socket.create_server(("127.0.0.1", 0), backlog=512)
     port = second.getsockname()[1]
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
-    with Origin(answering(response())) as origin, Proxy([origin], listener=limited) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=limited) as proxy:
         both = (*proxy.listener.addresses, f"127.0.0.1:{port}")
         proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, addresses=both),)))
         proxy.call(lambda: proxy.listeners.open(both[1], 0, second))
@@ -154,31 +158,31 @@ def test_new_socket_accepts_clients_under_a_low_limit() -> None:
     fresh = socket.socket()
     fresh.bind(("127.0.0.1", 0))
     port = fresh.getsockname()[1]
-    with Origin(answering(response())) as origin, Proxy([origin], listener=limited) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=limited) as proxy:
         proxy.call(lambda: proxy.listeners.open(proxy.listener.addresses[0], 1, fresh))
         with socket.create_connection(("127.0.0.1", port), 60.0) as client:
             client.sendall(GET)
             assert read_response(client)[0].startswith(b"HTTP/1.1 200 ")
 
 
-@pytest.mark.parametrize("most", [3, 3 * SERVERS_A_QUEUE + 1, 5 * SERVERS_A_QUEUE])
+@pytest.mark.parametrize("most", [3, 3 * SERVERS_PER_QUEUE + 1, 5 * SERVERS_PER_QUEUE])
 def test_a_limit_holds_for_all_addresses_of_a_listener(
     most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: clients of the second address were refused instead of waiting."""
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
 
     def come() -> None:
         for _ in range(most):
             stack.enter_context(proxy.connect())
             stack.enter_context(socket.create_connection(("127.0.0.1", port)))
 
-    with two_doors(most) as (proxy, _, port), ExitStack() as stack:
+    with two_listeners(most) as (proxy, _, port), ExitStack() as stack:
         proxy.call(come)
         until(lambda: proxy.clients >= most, "as many as there may be")
         proxy.await_ticks(2)
         assert proxy.clients == most
-        refused = proxy.reading.refresh().by("lb_connections_refused_total", "reason")
+        refused = proxy.reading.refresh().sum_by("lb_connections_refused_total", "reason")
         assert not any(refused.values()), "the others wait"
 
 
@@ -187,20 +191,20 @@ def test_connections_being_accepted_count_towards_the_limit(
     door: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: the loop's accepts ignored connections that the worker had accepted itself."""
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
-    most = 5 * SERVERS_A_QUEUE
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
+    most = 5 * SERVERS_PER_QUEUE
 
     def come(count: int, port: int) -> None:
         for _ in range(count):
             stack.enter_context(socket.create_connection(("127.0.0.1", port)))
 
     def come_while_held_back() -> None:
-        proxy.listeners._cease()
+        proxy.listeners._stop_servers()
         come(31, ports[door])
-        proxy.listeners._let_in(time.monotonic())
+        proxy.listeners._accept_throttled(time.monotonic())
         come(most, ports[0])
 
-    with two_doors(most) as (proxy, _, second), ExitStack() as stack:
+    with two_listeners(most) as (proxy, _, second), ExitStack() as stack:
         ports = (proxy.port, second)
         come(7, second)
         until(lambda: proxy.clients == 7)
@@ -208,13 +212,13 @@ def test_connections_being_accepted_count_towards_the_limit(
         until(lambda: proxy.clients >= most, "as many as there may be")
         proxy.await_ticks(2)
         assert proxy.clients == most
-        refused = proxy.reading.refresh().by("lb_connections_refused_total", "reason")
+        refused = proxy.reading.refresh().sum_by("lb_connections_refused_total", "reason")
         assert not any(refused.values()), "the others wait"
 
 
 def test_addresses_of_a_listener_take_turns_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
-    with two_doors(1) as (proxy, origin, second), ExitStack() as stack:
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
+    with two_listeners(1) as (proxy, origin, second), ExitStack() as stack:
         inside = stack.enter_context(proxy.connect())
         inside.sendall(GET)
         read_response(inside)
@@ -239,10 +243,14 @@ def test_worker_releases_its_socket_while_clients_keep_arriving() -> None:
             others.append(stack.enter_context(proxy.connect()))
         return before(address)
 
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        ExitStack() as stack,
+    ):
         others = [stack.enter_context(proxy._sock.dup())]  # Stands for another worker.
         before, proxy.server.accept = proxy.server.accept, accept  # type: ignore[method-assign]
-        leave = partial(proxy.listeners.close, proxy.listener.addresses[0], 0, for_good=False)
+        leave = partial(proxy.listeners.close, proxy.listener.addresses[0], 0, permanent=False)
 
         def come_and_leave() -> Any:
             stack.enter_context(proxy.connect())
@@ -256,7 +264,7 @@ def test_queued_clients_are_left_to_the_successor_worker() -> None:
     """This worker would refuse them as being over its limit."""
     limited = replace(LISTENER, limits=ListenerLimits(connections=1))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=limited) as proxy,
         proxy._sock.dup() as others,
         proxy.connect() as inside,
@@ -267,7 +275,7 @@ def test_queued_clients_are_left_to_the_successor_worker() -> None:
         waiting = {stack.enter_context(proxy.connect()).getsockname() for _ in range(3)}
         until(lambda: held_back(proxy), "the pause")
         address = proxy.listener.addresses[0]
-        proxy.call(lambda: proxy.listeners.close(address, 0, for_good=False, followed=True))
+        proxy.call(lambda: proxy.listeners.close(address, 0, permanent=False, has_successor=True))
         others.settimeout(60.0)
         found = [others.accept() for _ in waiting]
         for sock, _ in found:
@@ -276,10 +284,10 @@ def test_queued_clients_are_left_to_the_successor_worker() -> None:
 
 
 def test_waiting_at_the_limit_uses_no_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "WAIT_S", 60.0)
+    monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
     limited = replace(LISTENER, limits=ListenerLimits(connections=1))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=limited) as proxy,
         proxy.connect() as inside,
         proxy.connect(),
@@ -296,23 +304,23 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
     """Fault 41: new clients wait, connected ones are served, and accepting resumes later."""
     caplog.set_level("INFO")
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin]) as proxy,
         ExitStack() as stack,
     ):
-        descriptors = proxy.server.descriptors
+        descriptors = proxy.server.fd_budget
 
         def look(limit: int) -> None:
             """Fake the descriptor limit, because the test's clients share this process."""
             descriptors.read_limit = lambda: limit
-            descriptors._look_at = descriptors._next_log_at = 0.0
+            descriptors._recount_at = descriptors._next_log_at = 0.0
 
         inside = [stack.enter_context(proxy.connect()) for _ in range(4)]
         for sock in inside:
             sock.sendall(GET)
             read_response(sock)
         proxy.call(lambda: look(20))
-        until(lambda: descriptors.room <= 0, "it notices")
+        until(lambda: descriptors.capacity <= 0, "it notices")
         first = stack.enter_context(proxy.connect())  # This one pauses accepting.
         until(lambda: held_back(proxy), "the pause")
         waiting = [first, *(stack.enter_context(proxy.connect()) for _ in range(3))]
@@ -334,16 +342,16 @@ def test_system_wide_descriptor_exhaustion_pauses_accepting(
 ) -> None:
     """Without a pause, the event loop would close new clients, whatever the process limit."""
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin]) as proxy,
         proxy.connect() as inside,
         ExitStack() as stack,
     ):
-        descriptors = proxy.server.descriptors
+        descriptors = proxy.server.fd_budget
         inside.sendall(GET)
         read_response(inside)
         assert not held_back(proxy)
-        descriptors.try_one = lambda: errno.ENFILE
+        descriptors.probe_fd = lambda: errno.ENFILE
         until(lambda: held_back(proxy), "the pause, without a client that comes")
         assert any("the system-wide limit is reached" in line for line in caplog.messages)
         waiting = [stack.enter_context(proxy.connect()) for _ in range(3)]
@@ -352,7 +360,7 @@ def test_system_wide_descriptor_exhaustion_pauses_accepting(
         inside.sendall(GET)
         assert read_response(inside)[0].startswith(b"HTTP/1.1 200 ")
         assert proxy.clients == 1
-        descriptors.try_one = lambda: 0
+        descriptors.probe_fd = lambda: 0
         for sock in waiting:
             assert read_all(sock).startswith(b"HTTP/1.1 200 ")
         until(lambda: not held_back(proxy), "the listener accepts again")
@@ -360,7 +368,7 @@ def test_system_wide_descriptor_exhaustion_pauses_accepting(
 
 def test_recently_used_idle_connection_is_not_closed_to_free_a_descriptor() -> None:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin]) as proxy,
         proxy.connect() as one,
         proxy.connect() as other,
@@ -371,19 +379,19 @@ def test_recently_used_idle_connection_is_not_closed_to_free_a_descriptor() -> N
             read_response(sock)
         until(lambda: proxy.idle == 2)
         live = proxy.backends[0].pool
-        proxy.call(live.drop_unused)
+        proxy.call(live.close_unused_connections)
         assert proxy.idle == 2
         one.sendall(GET)
         read_response(one)
         until(lambda: proxy.idle == 2)
-        proxy.call(live.drop_unused)
+        proxy.call(live.close_unused_connections)
         assert proxy.idle == 1, "the one that was used"
-        proxy.call(live.drop_unused)
+        proxy.call(live.close_unused_connections)
         assert proxy.idle == 0
 
 
 def test_descriptor_exhaustion_causes_503_without_blaming_the_backend() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin], upstream=ONE_TRY) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], upstream=ONE_TRY) as proxy:
         with proxy.connect() as client:
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             until(lambda: proxy.clients == 1)
@@ -406,10 +414,10 @@ ONE_TRY = Upstream("app", retries=replace(Upstream("app").retries, attempts=1))
 
 def test_overloaded_worker_sheds_requests_except_readiness_checks() -> None:
     ready = replace(LISTENER, ready_path="/-/ready")
-    with Origin(answering(response())) as origin, Proxy([origin], listener=ready) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], listener=ready) as proxy:
 
         def drown() -> None:
-            proxy.server.load.shed = 100.0  # Decreases by 0.1 per tick.
+            proxy.server.shedder.shed_ratio = 100.0  # Decreases by 0.1 per tick.
 
         proxy.call(drown)
         answer = proxy.talk(GET_CLOSE)
@@ -438,5 +446,5 @@ def test_connect_errors_are_classified_as_local_or_backend_failures(
         loop = proxy._loop
         pool = Http1Pool("10.0.0.1:80", loop, proxy.server.worker.deadlines, random.Random())
         error = OSError(number, os.strerror(number))
-        assert {pool.blame(error) for _ in range(3)} == {blamed}
+        assert {pool.classify_error(error) for _ in range(3)} == {blamed}
     assert len(caplog.messages) == (1 if blamed is Failure.LIMITED else 0)

@@ -15,13 +15,13 @@ from typing import Final
 import pytest
 
 from lb.errors import AccordError
-from lb.http.client_info import behind, direct
+from lb.http.client_info import direct_client, forwarded_client
 from lb.http.message import cookie_value
-from lb.http.paths import normalise, plainest
-from lb.http1.fast_parser import read_request
-from lb.http1.forwarding import request_block, request_trailers
+from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http1.fast_parser import parse_request
+from lb.http1.forwarding import build_request_headers, filter_request_trailers
 from lb.http1.framing import ChunkedBody, FramingError
-from lb.http1.start_lines import judge_request_begun
+from lb.http1.start_lines import validate_partial_request
 from lb.http2 import translate as http2
 from lb.net.cidr import Networks
 
@@ -30,50 +30,52 @@ TIMES: Final = 8
 LINEAR: Final = TIMES * 2.5  # Quadratic growth would give 64.
 TRIES: Final = 40
 ANY: Final = 10**9
-NOBODY: Final = direct("192.0.2.1")
+CLIENT_PEER: Final = direct_client("192.0.2.1")
 
 Work = Callable[[], object]
 
 
 def path(text: str) -> Work:
-    return lambda: plainest(normalise(text))
+    return lambda: normalise_aggressively(normalise_path(text))
 
 
 def head(line: bytes = b"/", fields: bytes = b"") -> Work:
-    octets = b"GET %b HTTP/1.1\r\nHost: a\r\n%b\r\n" % (line, fields)
-    return lambda: request_block(read_request(octets, None, ANY, ANY), b"a", NOBODY, b"lb")
+    data = b"GET %b HTTP/1.1\r\nHost: a\r\n%b\r\n" % (line, fields)
+    return lambda: build_request_headers(
+        parse_request(data, None, ANY, ANY), b"a", CLIENT_PEER, b"lb"
+    )
 
 
 def http2_head(*fields: tuple[bytes, bytes]) -> Work:
     pseudo = [(b":method", b"GET"), (b":path", b"/"), (b":authority", b"a")]
 
     def work() -> object:
-        read = http2.read_request([*pseudo, *fields], None, ANY, ANY, whole=True)
-        return http2.metadata_of(read, [], ())
+        read = http2.request_from_h2([*pseudo, *fields], None, ANY, ANY, end_stream=True)
+        return http2.underscore_headers(read, [], ())
 
     return work
 
 
 def proxied(fields: bytes) -> Work:
     trust = Networks(["0.0.0.0/0"])
-    return lambda: behind(b"\r\n" + fields + b"\r\n", NOBODY, trust)
+    return lambda: forwarded_client(b"\r\n" + fields + b"\r\n", CLIENT_PEER, trust)
 
 
-def body(octets: bytes, piece: int = 0) -> Work:
+def body(data: bytes, piece: int = 0) -> Work:
     def work() -> None:
-        reader, step = ChunkedBody(), piece or len(octets)
-        for at in range(0, len(octets), step):
-            reader.take(octets[at : at + step])
+        reader, step = ChunkedBody(), piece or len(data)
+        for at in range(0, len(data), step):
+            reader.feed(data[at : at + step])
 
     return work
 
 
-def begun(octets: bytes) -> Work:
+def begun(data: bytes) -> Work:
     """Return work that parses request headers as they arrive in small pieces."""
 
     def work() -> None:
-        for size in range(8, len(octets), 8):
-            judge_request_begun(octets[:size], size - 8)
+        for size in range(8, len(data), 8):
+            validate_partial_request(data[:size], size - 8)
 
     return work
 
@@ -110,7 +112,7 @@ PARTS: Final[dict[str, Callable[[int], Work]]] = {
     "chunks": lambda n: body(b"1\r\na\r\n" * n),
     "extensions": lambda n: body(b"1;a=b\r\na\r\n" * n, piece=3),
     "a chunk in pieces": lambda n: body(b"fffff\r\n" + b"a" * n * 8, piece=8),
-    "trailers": lambda n: lambda: request_trailers(b"a: b\r\n" * n, ()),
+    "trailers": lambda n: lambda: filter_request_trailers(b"a: b\r\n" * n, ()),
     "a line in pieces": lambda n: begun(b"GET /" + b"a" * n * 2),
     "fields in pieces": lambda n: begun(b"GET / HTTP/1.1\r\n" + b"a: b\r\n" * n),
     "HTTP/2: cookies": lambda n: http2_head(*[(b"cookie", b"a=b")] * n),

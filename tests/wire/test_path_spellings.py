@@ -14,17 +14,17 @@ from typing import Any, Final
 
 import pytest
 from aiohttp import web
-from plugins.web_harness import serving, stopped
+from plugins.web_harness import serving, stop_plugin
 
 from http2.harness import connect
-from lb.admin.explain import Question, Serving, explain
+from lb.admin.explain import DecodedSnapshot, ExplainRequest, explain_request
 from lb.errors import ClientError
-from lb.http.paths import normalise, plainest
+from lb.http.paths import normalise_aggressively, normalise_path
 from lb.http.routing import Router
 from lb.model import Listener, PluginUse, Respond, Route, Upstream, WorkerConfig
 from lb.plugin import Plugin, Reply, Request, reply
 from lb.testing import Outcome, call_async, make
-from wire.harness import Origin, Proxy, answering, response
+from wire.harness import Origin, Proxy, response, response_script
 
 ROOT: Final = Path(__file__).parents[2]
 LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
@@ -50,7 +50,7 @@ SPELLINGS: Final = table()
 
 def test_no_spelling_bypasses_a_route() -> None:
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=[ADMIN]) as proxy,
         connect(proxy) as client,
     ):
@@ -72,9 +72,13 @@ def test_explain_reports_the_documented_status() -> None:
         "n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),)
     )
     for path, status in SPELLINGS.items():
-        answer = explain(Question("GET", f"http://a{path}"), Serving(plans, {}, {}, 1))
+        answer = explain_request(
+            ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1)
+        )
         assert answer["status"] == int(status), path
-    answer = explain(Question("GET", "http://a/x;y"), Serving(plans, {}, {}, 1))
+    answer = explain_request(
+        ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1)
+    )
     assert answer["answer"] == "forward"
 
 
@@ -88,18 +92,18 @@ class Guard(Plugin[None]):
         return reply(403) if req.path.startswith("/admin/") else None
 
 
-async def judged(allowed: Callable[[str], bool], path: str) -> Outcome:
+async def run_forward_auth(allowed: Callable[[str], bool], path: str) -> Outcome:
     """Send a request through forward_auth, with a service that decides by the path."""
 
-    async def judge(request: web.Request) -> web.StreamResponse:
+    async def authorize(request: web.Request) -> web.StreamResponse:
         return web.Response(status=200 if allowed(request.headers["X-Forwarded-Uri"]) else 403)
 
-    async with serving(judge) as url:
+    async with serving(authorize) as url:
         asks = make(plugin("forward_auth"), {"url": url})
         try:
             return await call_async(asks, f"GET {path}")
         finally:
-            stopped(asks)
+            stop_plugin(asks)
 
 
 def plugin(name: str) -> Path:
@@ -112,10 +116,12 @@ def with_plugin(what: Any, **config: Any) -> Callable[[str], Awaitable[Outcome]]
 
 GUARDS: Final[dict[str, Callable[[str], Awaitable[Outcome]]]] = {
     "a plugin": with_plugin(Guard),
-    "forward_auth, who forbids": lambda path: judged(
+    "forward_auth, who forbids": lambda path: run_forward_auth(
         lambda uri: not uri.startswith("/admin/"), path
     ),
-    "forward_auth allowlist": lambda path: judged(lambda uri: uri.startswith("/a/"), path),
+    "forward_auth allowlist": lambda path: run_forward_auth(
+        lambda uri: uri.startswith("/a/"), path
+    ),
     "redirect": with_plugin(plugin("redirect"), match="^/admin/", to="/login"),
     "maintenance": with_plugin(plugin("maintenance"), exempt_paths=["/a"]),
 }
@@ -169,7 +175,7 @@ def test_routing_of_paths_with_parameters(path: str, name: str | None) -> None:
     router = Router(routes, [LISTENER], ["app"])
 
     def found() -> str:
-        match = router.route("web", "a", normalise(path), "GET", lambda _: ())
+        match = router.route("web", "a", normalise_path(path), "GET", lambda _: ())
         assert match.route is not None
         return match.route.name
 
@@ -197,4 +203,4 @@ def test_routing_of_paths_with_parameters(path: str, name: str | None) -> None:
     ],
 )
 def test_most_decoded_form_of_a_path(path: str, plain: str) -> None:
-    assert plainest(normalise(path)) == plain
+    assert normalise_aggressively(normalise_path(path)) == plain

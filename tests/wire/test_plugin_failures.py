@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lb.model import Route
-from lb.proxy.plugins.host import _Broken
+from lb.proxy.plugins.host import _FailedPlugin
 from lb.proxy.sockets.deadlines import NEVER
 from lb.testing import FakeContext
 from wire.harness import (
@@ -17,12 +17,12 @@ from wire.harness import (
     LISTENER,
     Connection,
     Origin,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.plugin_harness import hooked, install, plugin
+from wire.plugin_harness import install, plugin, proxy_with_hooks
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -40,8 +40,8 @@ def test_exception_in_a_hook_follows_on_error(hook: str, error: str, on_error: s
         raise {error}
     """
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks}, on_error) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}, on_error) as proxy,
     ):
         for _ in range(3):
             status = proxy.talk(CLOSE)[9:12]
@@ -57,7 +57,10 @@ def test_invalid_return_value_is_a_plugin_failure(hook: str, given: str) -> None
     def {hook}(self, req{more}):
         return {given}
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(CLOSE)[9:12] == b"500"
 
 
@@ -91,7 +94,10 @@ def test_wrong_types_from_a_plugin_are_converted_or_cause_500(
         {does}
     """
     posts = CLOSE.replace(b"GET", b"POST").replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\nx")
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(posts)[9:12] == status
 
 
@@ -104,7 +110,10 @@ def test_periodic_task_may_be_async() -> None:
         await asyncio.sleep(0)
         self.beats += 1
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         until(lambda: plugin(proxy).beats > 1, "its beats")
 
 
@@ -117,7 +126,10 @@ def test_identity_headers_may_be_a_single_string() -> None:
         return None
     """
     lying = CLOSE.replace(b"\r\n\r\n", b"\r\nX-User: admin\r\n\r\n")
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(lying)[9:12] == b"200"
         assert b"admin" not in origin.requests[0]
 
@@ -131,7 +143,10 @@ def test_failed_body_transform_aborts_the_response(what: str) -> None:
     def on_response(self, req, res):
         res.transform_body(self.Broken())
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         got = proxy.talk(CLOSE)
         assert got == b"" or got.startswith(b"HTTP/1.1 500") or not got.endswith(b"0\r\n\r\n")
 
@@ -139,7 +154,7 @@ def test_failed_body_transform_aborts_the_response(what: str) -> None:
 def test_repeated_failures_disable_a_plugin_temporarily(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("lb.proxy.plugins.chain.OFF_S", 0.3)
+    monkeypatch.setattr("lb.proxy.plugins.chain.DISABLED_S", 0.3)
     hooks = """
     def start(self):
         self.calls = 0
@@ -148,7 +163,10 @@ def test_repeated_failures_disable_a_plugin_temporarily(
         if self.calls <= 10:
             raise ValueError("not yet")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         statuses = [proxy.talk(CLOSE)[9:12] for _ in range(7)]
         assert statuses == [b"500"] * 7
         assert plugin(proxy).calls == 5
@@ -185,13 +203,13 @@ def test_disabled_plugin_gets_on_finish_for_requests_it_saw(on_error: str) -> No
     odd = CLOSE.replace(b"\r\n\r\n", b"\r\nX-Odd: 1\r\n\r\n")
     with (
         Origin(script) as origin,
-        hooked([origin], {"one": hooks}, on_error) as proxy,
+        proxy_with_hooks([origin], {"one": hooks}, on_error) as proxy,
         proxy.connect() as slow,
     ):
         slow.sendall(b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: plugin(proxy).running == 1, "a request that takes long")
-        (live,) = proxy.server.config.plugins._lives.values()
-        live.well_at = -100.0  # The last success was long ago.
+        (live,) = proxy.server.config.plugins._plugins.values()
+        live.last_success = -100.0  # The last success was long ago.
         for _ in range(7):
             proxy.talk(odd)
         assert proxy.reading.refresh().total("lb_plugin_off", plugin="one") == 1
@@ -214,8 +232,8 @@ def test_failures_caused_by_one_client_do_not_disable_a_plugin(
     """
     odd, seven = (CLOSE.replace(b"\r\n\r\n", b"\r\nX-Number: %b\r\n\r\n" % n) for n in (b"x", b"7"))
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks}, on_error) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}, on_error) as proxy,
     ):
         assert proxy.talk(CLOSE)[9:12] == b"200"
         for _ in range(12):
@@ -236,16 +254,16 @@ def test_one_client_cannot_disable_a_plugin_that_has_ever_succeeded() -> None:
     more = b"\r\nX-Forwarded-For: 10.0.0.%d\r\n\r\n"
     trusting = replace(LISTENER, trusted_proxies=("127.0.0.1",))
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks}, listener=trusting) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}, listener=trusting) as proxy,
     ):
         assert proxy.talk(CLOSE)[9:12] == b"200"
-        (live,) = proxy.server.config.plugins._lives.values()
-        live.well_at = 0.0
+        (live,) = proxy.server.config.plugins._plugins.values()
+        live.last_success = 0.0
         for _ in range(7):
             assert proxy.talk(odd)[9:12] == b"500"
         assert proxy.talk(CLOSE)[9:12] == b"200"
-        live.well_at = 0.0
+        live.last_success = 0.0
         for number in range(5):
             assert proxy.talk(odd.replace(b"\r\n\r\n", more % number))[9:12] == b"500"
         assert proxy.talk(CLOSE)[9:12] == b"500", "it fails at what several send"
@@ -263,7 +281,10 @@ def test_sampling_times_all_hooks_and_tolerates_a_disabled_plugin() -> None:
         found = proxy.reading.refresh()._sums.get("lb_plugin_seconds", {})
         return sum(sum(values[:-1]) for labels, values in found.items() if ("hook", hook) in labels)
 
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         for _ in range(5):
             proxy.await_ticks(1)
             assert proxy.talk(CLOSE)[9:12] == b"500"
@@ -279,7 +300,7 @@ def test_failed_start_is_retried_and_logged_once(
     paths: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     routes = [Route(path, path=path, upstream="app") for path in paths]
-    monkeypatch.setattr("lb.proxy.plugins.host.START_AGAIN_S", 0.05)
+    monkeypatch.setattr("lb.proxy.plugins.host.START_RETRY_S", 0.05)
     hooks = """
     def start(self):
         SEEN.append(self)
@@ -295,8 +316,8 @@ def test_failed_start_is_retried_and_logged_once(
     """
     lying = CLOSE.replace(b"\r\n\r\n", b"\r\nX-User: admin\r\n\r\n")
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks}, routes=routes) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}, routes=routes) as proxy,
     ):
         assert proxy.talk(lying)[9:12] == b"500"
         until(lambda: proxy.talk(lying)[9:12] == b"200", "it has started")
@@ -317,14 +338,14 @@ def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A listener with open connections retains the plugin after its code left the config."""
-    monkeypatch.setattr("lb.proxy.plugins.host.START_AGAIN_S", 0.05)
+    monkeypatch.setattr("lb.proxy.plugins.host.START_RETRY_S", 0.05)
     hooks = """
     def start(self):
         raise OSError("the database is down")
     """
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -341,20 +362,23 @@ def test_reload_immediately_retries_a_failed_start() -> None:
         if len(SEEN) < 2:
             raise OSError("the database is down")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(CLOSE)[9:12] == b"500"
         install(proxy, {"one": hooks})
         assert proxy.talk(CLOSE)[9:12] == b"200"
 
 
 def test_slow_failing_start_is_retried_less_often() -> None:
-    broken = _Broken(None, FakeContext())
+    broken = _FailedPlugin(None, FakeContext())
     waits = []
     for _ in range(9):
-        broken.put_off(10.0, 10.0)
-        waits.append(broken.due - 10)
+        broken.schedule_retry(10.0, 10.0)
+        waits.append(broken.retry_at - 10)
     assert waits == [1, 2, 4, 8, 16, 32, 60, 60, 60]
-    broken.put_off(10.0, 12.0)
-    assert broken.due == 212, "other clients are not served meanwhile"
-    broken.put_off(10.0, 20.0)
-    assert broken.due == NEVER, "a worker that hangs is replaced, with all that it does"
+    broken.schedule_retry(10.0, 12.0)
+    assert broken.retry_at == 212, "other clients are not served meanwhile"
+    broken.schedule_retry(10.0, 20.0)
+    assert broken.retry_at == NEVER, "a worker that hangs is replaced, with all that it does"

@@ -18,18 +18,18 @@ from lb.model import (
     Upstream,
     UpstreamLimits,
 )
-from lb.plugin.loader import digest_of
+from lb.plugin.loader import source_digest
 from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.plugin_harness import hooked, install, plugin, source_of
+from wire.plugin_harness import install, plugin, proxy_with_hooks, source_of
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -49,8 +49,8 @@ def on_finish(self, req, end):
 
 def test_plugin_reply_keeps_the_connection_and_skips_the_backend() -> None:
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": SAYS_NO}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": SAYS_NO}) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(2):
@@ -68,8 +68,8 @@ def test_plugin_reply_keeps_the_connection_and_skips_the_backend() -> None:
 def test_plugin_reply_during_an_upload_is_not_lost(expects: bytes) -> None:
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n" + expects + b"\r\n"
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": SAYS_NO}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": SAYS_NO}) as proxy,
     ):
         with proxy.connect() as sock:
             sock.sendall(head + b"x" * 1000)
@@ -83,7 +83,10 @@ def test_pipelined_requests_get_responses_in_order() -> None:
     def on_request(self, req):
         return reply(200, body=req.path) if req.path != "/a" else None
     """
-    with Origin(answering(response(b"back"))) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response(b"back"))) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         with proxy.connect() as sock:
             sock.sendall(GET + GET.replace(b"/a?b=c", b"/x") + GET)
             buffer = bytearray()
@@ -109,7 +112,10 @@ def test_backend_receives_the_request_as_the_plugin_changed_it() -> None:
         b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\nX-Gone: 1\r\nX-Two: a\r\nX-Old: z\r\n"
         b"X-Forwarded-For: 6.6.6.6\r\nConnection: close\r\n\r\n"
     )
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(sent).startswith(b"HTTP/1.1 200")
         (got,) = origin.requests
     assert got.startswith(b"GET /other?q=1 HTTP/1.1\r\nX-Request-ID: named-by-us\r\n")
@@ -125,7 +131,10 @@ def test_plugin_cannot_set_framing_headers() -> None:
     def on_request(self, req):
         req.headers.set("Content-Length", "5")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests
 
@@ -146,8 +155,8 @@ def transforming(way: str) -> str:
 )
 def test_request_body_is_transformed(body: bytes) -> None:
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": transforming("request")}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": transforming("request")}) as proxy,
     ):
         head = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n"
         assert proxy.talk(head + body).startswith(b"HTTP/1.1 200")
@@ -161,7 +170,10 @@ def test_replace_body_works_with_or_without_a_client_body() -> None:
     def on_request(self, req):
         req.replace_body(b"ours")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 200")
         post = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 6\r\n\r\ntheirs"
         assert proxy.talk(post).startswith(b"HTTP/1.1 200")
@@ -188,7 +200,10 @@ def test_response_body_is_transformed(answer: bytes, request_: bytes, body: byte
         connection.send(answer.partition(b"\r\n\r\n")[0] + b"\r\n\r\n" if asked[:4] == b"HEAD"
                         else answer)  # fmt: skip
 
-    with Origin(script) as origin, hooked([origin], {"one": transforming("response")}) as proxy:
+    with (
+        Origin(script) as origin,
+        proxy_with_hooks([origin], {"one": transforming("response")}) as proxy,
+    ):
         got = proxy.talk(request_)
     assert got.endswith(body), got
     assert b"Content-Length: 3" not in got
@@ -197,12 +212,12 @@ def test_response_body_is_transformed(answer: bytes, request_: bytes, body: byte
 def test_transformed_response_respects_client_backpressure() -> None:
     size = 8 << 20
     with (
-        Origin(answering(response(b"a" * size))) as origin,
-        hooked([origin], {"one": transforming("response")}) as proxy,
+        Origin(response_script(response(b"a" * size))) as origin,
+        proxy_with_hooks([origin], {"one": transforming("response")}) as proxy,
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(CLOSE)
-        until(lambda: proxy.clogged, "a client that reads no more")
+        until(lambda: proxy.is_write_blocked, "a client that reads no more")
         got = read_all(sock)
         assert got.count(b"A") == size
 
@@ -220,8 +235,8 @@ def test_on_response_edits_backend_and_local_responses() -> None:
     answer = response(b"ok", b"Server: secret", status=b"500 Oh")
     routes = [Route("r", path="/given", respond=Respond(200, body="r"))]
     with (
-        Origin(answering(answer)) as origin,
-        hooked([origin], {"one": hooks}, routes=routes) as proxy,
+        Origin(response_script(answer)) as origin,
+        proxy_with_hooks([origin], {"one": hooks}, routes=routes) as proxy,
     ):
         got = proxy.talk(CLOSE)
         assert got.startswith(b"HTTP/1.1 502 Bad Gateway\r\n")
@@ -240,8 +255,8 @@ def test_on_response_can_replace_the_response() -> None:
         return reply(200, body="instead\\n")
     """
     with (
-        Origin(answering(response(b"x" * 100_000))) as origin,
-        hooked([origin], {"one": hooks}) as proxy,
+        Origin(response_script(response(b"x" * 100_000))) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(2):
@@ -258,8 +273,8 @@ def test_response_hooks_run_in_reverse_order() -> None:
         res.headers.append("X-Back", self.name)
     """
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": hooks, "two": hooks, "three": hooks}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks, "two": hooks, "three": hooks}) as proxy,
     ):
         got = proxy.talk(CLOSE)
         asked = origin.requests[0]
@@ -271,8 +286,8 @@ def test_response_hooks_run_in_reverse_order() -> None:
 def test_plugins_after_a_reply_are_not_called() -> None:
     after = NOTES_ENDS
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": SAYS_NO, "two": after}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": SAYS_NO, "two": after}) as proxy,
     ):
         proxy.talk(CLOSE)
         assert plugin(proxy, "two").ends == []
@@ -285,9 +300,12 @@ def test_backends_are_preferred_and_forbidden(way: str) -> None:
         assert set(req.backends) == {{"a", "b"}}
         req.{way}("b")
     """
-    with Origin(answering(response(b"a"))) as one, Origin(answering(response(b"b"))) as two:
+    with (
+        Origin(response_script(response(b"a"))) as one,
+        Origin(response_script(response(b"b"))) as two,
+    ):
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
-        with hooked(endpoints, {"one": hooks}) as proxy:
+        with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             got = {proxy.talk(CLOSE)[-1:] for _ in range(6)}
     assert got == {b"b" if way == "prefer" else b"a"}
 
@@ -298,9 +316,12 @@ def test_pinned_ntlm_connection_respects_forbid() -> None:
         req.forbid(req.headers.get("X-Forbid"))
     """
     said = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM hello\r\nX-Forbid: %b\r\n\r\n"
-    with Origin(answering(response(b"a"))) as one, Origin(answering(response(b"b"))) as two:
+    with (
+        Origin(response_script(response(b"a"))) as one,
+        Origin(response_script(response(b"b"))) as two,
+    ):
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
-        with hooked(endpoints, {"one": hooks}) as proxy, proxy.connect() as sock:
+        with proxy_with_hooks(endpoints, {"one": hooks}) as proxy, proxy.connect() as sock:
             for forbidden, asked in ((b"a", b"b"), (b"c", b"b"), (b"b", b"a")):
                 sock.sendall(said % forbidden)
                 assert read_response(sock)[1] == asked
@@ -312,9 +333,9 @@ def test_retry_respects_forbid() -> None:
         req.forbid("b")
     """
     with Origin(lambda connection, number: connection.reset()) as one, \
-            Origin(answering(response(b"b"))) as two:  # fmt: skip
+            Origin(response_script(response(b"b"))) as two:  # fmt: skip
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
-        with hooked(endpoints, {"one": hooks}) as proxy:
+        with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 502 ")
             assert not two.requests
 
@@ -330,7 +351,10 @@ def test_on_finish_is_called_once_for_every_outcome() -> None:
             connection.request()  # Blocks until the client disconnects.
 
     policy = Upstream("app")
-    with Origin(script) as origin, hooked([origin], {"one": NOTES_ENDS}, upstream=policy) as proxy:
+    with (
+        Origin(script) as origin,
+        proxy_with_hooks([origin], {"one": NOTES_ENDS}, upstream=policy) as proxy,
+    ):
         proxy.talk(CLOSE)
         proxy.talk(CLOSE.replace(b"/a", b"/cut"))
         with proxy.connect() as sock:
@@ -366,8 +390,8 @@ def open_gate(proxy: Any) -> None:
 
 def test_async_hook_holds_the_body_and_the_next_pipelined_request() -> None:
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
         proxy.connect() as sock,
     ):
         body = b"x" * 300_000
@@ -384,7 +408,10 @@ def test_async_hook_holds_the_body_and_the_next_pipelined_request() -> None:
 
 
 def test_client_disconnect_cancels_an_async_request_hook() -> None:
-    with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
+    ):
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: plugin(proxy).waiting == 1, "it waits")
@@ -394,8 +421,11 @@ def test_client_disconnect_cancels_an_async_request_hook() -> None:
 
 
 def test_async_hook_timeout_is_a_plugin_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.proxy.plugins.hooks.HOOK_SECONDS_MAX", 0.05)
-    with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS}) as proxy:
+    monkeypatch.setattr("lb.proxy.plugins.hooks.HOOK_TIMEOUT_S", 0.05)
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
+    ):
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests
 
@@ -414,8 +444,8 @@ async def on_response(self, req, res):
 @pytest.mark.parametrize("size", [2, 3 << 20])
 def test_async_response_hook_loses_no_data(size: int) -> None:
     with (
-        Origin(answering(response(b"y" * size))) as origin,
-        hooked([origin], {"one": WAITS_BACK}) as proxy,
+        Origin(response_script(response(b"y" * size))) as origin,
+        proxy_with_hooks([origin], {"one": WAITS_BACK}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -435,7 +465,7 @@ def test_backend_close_during_an_async_hook_truncates_the_response() -> None:
 
     with (
         Origin(script) as origin,
-        hooked([origin], {"one": WAITS_BACK}) as proxy,
+        proxy_with_hooks([origin], {"one": WAITS_BACK}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -445,7 +475,10 @@ def test_backend_close_during_an_async_hook_truncates_the_response() -> None:
 
 
 def test_client_disconnect_during_an_async_response_hook_leaks_nothing() -> None:
-    with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS_BACK}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS_BACK}) as proxy,
+    ):
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: plugin(proxy).waiting == 1, "it waits")
@@ -462,8 +495,8 @@ def test_timed_out_request_is_not_forwarded_during_its_response_hook() -> None:
     asks = "    if res.status == 200:\n        return\n"
     looks = WAITS_BACK.replace("    self.waiting += 1", asks + "    self.waiting += 1")
     with (
-        Origin(answering(response(), go)) as origin,
-        hooked([origin], {"one": looks}, upstream=upstream, routes=[route]) as proxy,
+        Origin(response_script(response(), go)) as origin,
+        proxy_with_hooks([origin], {"one": looks}, upstream=upstream, routes=[route]) as proxy,
         proxy.connect() as first,
         proxy.connect() as second,
     ):
@@ -497,7 +530,10 @@ def on_response(self, req, res):
     def on_response(self, req, res):
         res.headers.set("X-Code", "new")
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": old}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": old}) as proxy,
+    ):
         before = plugin(proxy)
         with proxy.connect() as sock:
             sock.sendall(GET)
@@ -513,9 +549,9 @@ def on_response(self, req, res):
 def test_removed_listener_keeps_its_plugins_for_open_connections() -> None:
     """Regression: the new config could not be applied."""
     source = source_of("one", SAYS_NO)
-    code = PluginCode("one", digest_of(source), "one.py", "one")
+    code = PluginCode("one", source_digest(source), "one.py", "one")
     use = PluginUse("one", "listener.web.plugins", "closed", "{}")
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         listener = replace(proxy.listener, plugins=(use,))
         plans = replace(proxy._plans, listeners=(listener,), code=(code,))
         sources = {code.digest: source}
@@ -529,7 +565,10 @@ def test_removed_listener_keeps_its_plugins_for_open_connections() -> None:
 
 
 def test_unchanged_plugin_keeps_its_state_across_a_reload() -> None:
-    with Origin(answering(response())) as origin, hooked([origin], {"one": NOTES_ENDS}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": NOTES_ENDS}) as proxy,
+    ):
         proxy.talk(CLOSE)
         before = plugin(proxy)
         install(proxy, {"one": NOTES_ENDS, "two": SAYS_NO})
@@ -539,12 +578,12 @@ def test_unchanged_plugin_keeps_its_state_across_a_reload() -> None:
 
 def test_route_with_several_paths_has_one_plugin_instance() -> None:
     source = source_of("one", "def start(self):\n    SEEN.append(self)")
-    code = PluginCode("one", digest_of(source), "one.py", "one")
+    code = PluginCode("one", source_digest(source), "one.py", "one")
     use = PluginUse("one", "route.both.plugins", "closed", "{}")
     routes = tuple(
         Route("both", path=path, upstream="app", plugins=(use,)) for path in ("/a", "/b")
     )
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         plans = replace(proxy._plans, routes=routes, code=(code,))
         sources = {code.digest: source}
         proxy.call(lambda: proxy.server.config.install(plans, None, None, None, None, sources))
@@ -561,7 +600,7 @@ def test_websocket_upgrade_runs_the_request_hook() -> None:
                         b"Upgrade: websocket\r\n\r\n")  # fmt: skip
         connection.send(connection.sock.recv(100))
 
-    with Origin(script) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with Origin(script) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\n"
                          b"Upgrade: websocket\r\n\r\n")  # fmt: skip

@@ -18,9 +18,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from lb.proxy.plugins import chain as plugin_chain
+from lb.proxy.plugins import chain
 from wire.harness import Connection, Origin, Proxy, until
-from wire.plugin_harness import hooked, plugin
+from wire.plugin_harness import plugin, proxy_with_hooks
 
 EXAMPLES = int(os.environ.get("PLUGIN_EXAMPLES", "0"))  # 0: a small, deterministic run.
 
@@ -117,7 +117,7 @@ class Play:
         """Whether the plugins leave the status and bodies unchanged."""
         return {*self.asked, *self.shown} <= HARMLESS
 
-    def octets(self, number: int) -> list[bytes]:
+    def request_bytes(self, number: int) -> list[bytes]:
         """Return the request, in the pieces in which it is sent."""
         lines = [f"{self.method} /a HTTP/1.1", "Host: a", f"X-Number: {number}"]
         lines.append(f"X-Back: {self.backend}")
@@ -192,8 +192,11 @@ def behave(connection: Connection, number: int) -> None:
 @pytest.fixture(scope="module")
 def proxy() -> Iterator[Proxy]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plugin_chain, "ERRORS_MAX", 1 << 40)  # Never disable a plugin.
-        with Origin(behave) as origin, hooked([origin], {"one": HOOKS, "two": HOOKS}) as made:
+        patch.setattr(chain, "ERRORS_MAX", 1 << 40)  # Never disable a plugin.
+        with (
+            Origin(behave) as origin,
+            proxy_with_hooks([origin], {"one": HOOKS, "two": HOOKS}) as made,
+        ):
             yield made
 
 
@@ -264,15 +267,15 @@ def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: P
     number = Numbers.last
     with closing(proxy.connect()) as sock:
         with suppress(BrokenPipeError, ConnectionResetError):  # The response may come early.
-            for piece in play.octets(number):
+            for piece in play.request_bytes(number):
                 sock.sendall(piece)
         if play.stays:
-            judge(play, sock)
-    until(lambda: told_all_who_were_asked(proxy, number), "each plugin is notified of the end once")
+            evaluate(play, sock)
+    until(lambda: all_plugins_notified(proxy, number), "each plugin is notified of the end once")
     until(lambda: proxy.running == 0, "nothing is left of it")
 
 
-def told_all_who_were_asked(proxy: Proxy, number: int) -> bool:
+def all_plugins_notified(proxy: Proxy, number: int) -> bool:
     found = seen(proxy, number)
     assert len(found) == len(set(found)), "no hook is called twice"
     return {who for what, who in found if what == "asked"} == {
@@ -280,7 +283,7 @@ def told_all_who_were_asked(proxy: Proxy, number: int) -> bool:
     }
 
 
-def judge(play: Play, sock: socket.socket) -> None:
+def evaluate(play: Play, sock: socket.socket) -> None:
     """Check the response. If the connection stays open, check that a plain request works."""
     answer = Answer(sock, play.method)
     assert not answer.extra

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from lb.model import Route
-from wire.harness import Origin, answering, read_response, response, until
-from wire.plugin_harness import hooked, plugin
+from wire.harness import Origin, read_response, response, response_script, until
+from wire.plugin_harness import plugin, proxy_with_hooks
 
 BODY = b"first, second and third, " * 40
 WAITS = """
@@ -57,8 +57,8 @@ def released(proxy: object, name: str = "one") -> None:
 def test_transform_applies_to_data_received_before_it_was_set(whole: bytes) -> None:
     """Mixing the old length with chunked framing would look like two requests to a backend."""
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS, "two": DOUBLES}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS, "two": DOUBLES}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(whole)
@@ -73,8 +73,8 @@ def test_transform_applies_to_data_received_before_it_was_set(whole: bytes) -> N
 @pytest.mark.parametrize("whole", ALL_AT_ONCE, ids=["length", "chunks"])
 def test_watcher_sees_data_received_before_it_was_set(whole: bytes) -> None:
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS, "two": WATCHES}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS, "two": WATCHES}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(whole)
@@ -90,8 +90,8 @@ def test_upload_during_an_async_hook_is_paused_and_not_lost() -> None:
     """The proxy stops reading while the hook waits, and reads the rest afterwards."""
     body = bytes(range(256)) * 48 * 1024
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS, "two": WATCHES}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS, "two": WATCHES}) as proxy,
         proxy.connect() as sock,
     ):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
@@ -113,8 +113,8 @@ def test_upload_during_an_async_hook_is_paused_and_not_lost() -> None:
 
 def test_upstream_removed_during_a_hook_still_serves_the_request() -> None:
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -123,18 +123,18 @@ def test_upstream_removed_during_a_hook_still_serves_the_request() -> None:
         without = replace(proxy.listener, upstream=None)
         proxy.install(replace(proxy._plans, listeners=(without,), upstreams=()))
         proxy.await_ticks(2)
-        assert proxy.server.config.departed, "there until its last exchange has ended"
+        assert proxy.server.config.removed_upstreams, "there until its last exchange has ended"
         proxy.call(gate.set)
         assert read_response(sock)[1] == b"ok"
-        until(lambda: not proxy.server.config.departed, "its end")
+        until(lambda: not proxy.server.config.removed_upstreams, "its end")
         proxy.install(proxy._plans)
 
 
 def test_oversized_body_received_during_a_hook_is_rejected() -> None:
     route = Route(name="r", upstream="app", body_max=100)
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": WAITS, "two": DOUBLES}, routes=[route]) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": WAITS, "two": DOUBLES}, routes=[route]) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(ALL_AT_ONCE[1])
@@ -146,8 +146,8 @@ def test_oversized_body_received_during_a_hook_is_rejected() -> None:
 def test_connection_is_reusable_after_an_async_hook_rejects() -> None:
     says_no = WAITS + "    return reply(403)\n"
     with (
-        Origin(answering(response())) as origin,
-        hooked([origin], {"one": says_no}) as proxy,
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": says_no}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(ALL_AT_ONCE[0])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lb.model import Endpoint
-from wire.harness import GET_CLOSE, Origin, answering, response
-from wire.plugin_harness import hooked
+from wire.harness import GET_CLOSE, Origin, response, response_script
+from wire.plugin_harness import proxy_with_hooks
 
 
 @pytest.mark.parametrize(
@@ -31,12 +31,12 @@ def test_which_endpoints_get_the_requests(weight: int, does: str, expected: str)
         res.headers.set("X-From", res.endpoint)
     """
     with (
-        Origin(answering(response(b"a"))) as a,
-        Origin(answering(response(b"b"))) as b,
-        Origin(answering(response(b"c"))) as c,
+        Origin(response_script(response(b"a"))) as a,
+        Origin(response_script(response(b"b"))) as b,
+        Origin(response_script(response(b"c"))) as c,
     ):
         endpoints = [Endpoint("web", each.address, weight, host="web.test") for each in (a, b)]
-        with hooked([*endpoints, Endpoint("other", c.address)], {"one": hooks}) as proxy:
+        with proxy_with_hooks([*endpoints, Endpoint("other", c.address)], {"one": hooks}) as proxy:
             got = [proxy.talk(GET_CLOSE).decode() for _ in range(30)]
 
     names = {"a": f"web {a.address}", "b": f"web {b.address}", "c": "other"}

@@ -26,7 +26,7 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
-from http2.harness import PREFACE, Client, Script, connect, say, speaking
+from http2.harness import PREFACE, Client, Script, connect, h2_script, send_ok
 from lb.model import (
     AccessLog,
     Buffer,
@@ -39,12 +39,12 @@ from lb.model import (
 )
 from lb.proxy import server
 from lb.proxy.access_log import AccessLogWriter
-from lb.proxy.clients import http1 as client_http1
-from lb.proxy.clients.null_client import GONE
+from lb.proxy.clients import http1
+from lb.proxy.clients.null_client import NULL_CLIENT
 from lb.proxy.route_context import WorkerState
 from lb.proxy.sockets import deadlines
-from lb.support.gc_control import no_collections
-from lb.support.linux import give_back_freed_memory
+from lb.support.gc_control import gc_paused
+from lb.support.linux import malloc_trim
 from wire.harness import (
     GET,
     GET_CLOSE,
@@ -52,15 +52,15 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.plugin_harness import hooked
+from wire.plugin_harness import proxy_with_hooks
 from wire.test_tunnel import ASK, HELLO, SWITCHING, echoing, open_tunnel, read_exactly
-from wire.tls_harness import MATERIAL, TLS, connected, secure, tls_origin, trusting
+from wire.tls_harness import MATERIAL, TLS, connected, tls_endpoint, tls_origin, trusting_context
 from wire.tls_harness import upstream as by_tls
 
 COUNT: Final = 8  # connections per kind; more than COUNT - 2 objects of a type is a leak
@@ -80,7 +80,7 @@ Serving = AbstractContextManager[Proxy]
 @pytest.fixture(autouse=True)
 def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deadlines, "TICK_S", 0.02)
-    monkeypatch.setattr(client_http1, "LINGER_S", 0.05)
+    monkeypatch.setattr(http1, "LINGER_S", 0.05)
 
 
 def objects() -> Counter[str]:
@@ -123,7 +123,7 @@ def weight(exchange: object) -> int:
     size, seen, found = 0, set[int](), [exchange]
     while found:
         each = found.pop()
-        if id(each) not in seen and not isinstance(each, LASTING) and each is not GONE:
+        if id(each) not in seen and not isinstance(each, LASTING) and each is not NULL_CLIENT:
             seen.add(id(each))
             size += sys.getsizeof(each)
             found += gc.get_referents(each)
@@ -135,7 +135,7 @@ def weight(exchange: object) -> int:
 
 @contextmanager
 def served(script: Callable[[Connection, int], None] | None = None, **how: Any) -> Iterator[Proxy]:
-    with Origin(script or answering(response())) as origin, Proxy([origin], **how) as proxy:
+    with Origin(script or response_script(response())) as origin, Proxy([origin], **how) as proxy:
         yield proxy
 
 
@@ -148,7 +148,7 @@ def in_tls(script: Callable[[Connection, int], None] | None = None, **how: Any) 
 def behind_tls(script: Script, upstream: Upstream, *alpn: str) -> Iterator[Proxy]:
     with (
         tls_origin(script, alpn=alpn) as origin,
-        Proxy([secure(origin)], material=MATERIAL, upstream=upstream) as proxy,
+        Proxy([tls_endpoint(origin)], material=MATERIAL, upstream=upstream) as proxy,
     ):
         yield proxy
 
@@ -168,10 +168,10 @@ def one_stream(connection: Connection, number: int) -> None:
     """Respond to one HTTP/2 request and close."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
-        say(h2, event)
+        send_ok(h2, event)
         h2.close_connection()
 
-    speaking(handle)(connection, number)
+    h2_script(handle)(connection, number)
 
 
 def silent(connection: Connection, number: int) -> None:
@@ -213,7 +213,7 @@ def ask_in_tls(proxy: Proxy, octets: bytes = GET) -> None:
         read_response(sock)
 
 
-def say_goodbye_in_tls(proxy: Proxy) -> None:
+def send_close_notify(proxy: Proxy) -> None:
     with connected(proxy) as sock:
         sock.sendall(GET)
         read_response(sock)
@@ -241,7 +241,7 @@ def read_to_end_in_tls(proxy: Proxy) -> None:
 def ask_in_tls_behind_header(proxy: Proxy) -> None:
     with proxy.connect() as raw:
         raw.sendall(V1)
-        with trusting().wrap_socket(raw, server_hostname="a.example") as sock:
+        with trusting_context().wrap_socket(raw, server_hostname="a.example") as sock:
             sock.sendall(GET)
             read_response(sock)
 
@@ -252,7 +252,7 @@ def ask_in_http2(proxy: Proxy) -> None:
 
 
 def ask_in_http2_by_tls(proxy: Proxy) -> None:
-    context = trusting()
+    context = trusting_context()
     context.set_alpn_protocols(["h2"])
     with connected(proxy, context=context) as sock, Client(sock) as client:
         client.ask()
@@ -314,7 +314,10 @@ HOOKS = """
 
 @contextmanager
 def plugged() -> Iterator[Proxy]:
-    with Origin(answering(response())) as origin, hooked([origin], {"one": HOOKS}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": HOOKS}) as proxy,
+    ):
         yield proxy
 
 
@@ -348,7 +351,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "plain closed by us": (served, lambda proxy: ask(proxy, GET_CLOSE)),
     "tls": (in_tls, ask_in_tls),
     "tls closed by us": (in_tls, lambda proxy: ask_in_tls(proxy, GET_CLOSE)),
-    "tls with goodbye": (in_tls, say_goodbye_in_tls),
+    "tls with goodbye": (in_tls, send_close_notify),
     "tls idle": (tls(listener=HASTY), read_to_end_in_tls),
     "tls reset": (in_tls, reset_in_tls),
     "tls refused by its client": (in_tls, refuse_certificate),
@@ -366,19 +369,19 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "half a body": (served, lambda proxy: send(proxy, POST % 10 + b"abc")),
     "reset": (serve(upstream=FEW), lambda proxy: reset(proxy, POST % 10 + b"abc")),
     "upload": (served, upload),
-    "download": (serve(answering(BIG)), ask),
-    "slow download": (serve(answering(LONG)), download_slowly),
-    "download left": (serve(answering(LONG), narrow=True), leave_download),
+    "download": (serve(response_script(BIG)), ask),
+    "slow download": (serve(response_script(LONG)), download_slowly),
+    "download left": (serve(response_script(LONG), narrow=True), leave_download),
     "buffered upload": (serve(upstream=MEMORY), upload),
     "buffered download": (
-        serve(answering(LONG), upstream=MEMORY, narrow=True), download_slowly),
+        serve(response_script(LONG), upstream=MEMORY, narrow=True), download_slowly),
     "upload on disk": (serve(upstream=DISK), upload),
     "download on disk": (
-        serve(answering(LONG), upstream=DISK, narrow=True), download_slowly),
+        serve(response_script(LONG), upstream=DISK, narrow=True), download_slowly),
     "buffered download left": (
-        serve(answering(LONG), upstream=MEMORY, narrow=True), leave_download),
+        serve(response_script(LONG), upstream=MEMORY, narrow=True), leave_download),
     "download on disk left": (
-        serve(answering(LONG), upstream=DISK, narrow=True), leave_download),
+        serve(response_script(LONG), upstream=DISK, narrow=True), leave_download),
     "tunnel": (serve(echoing), talk_in_tunnel),
     "tunnel by tls": (tls(echoing), talk_in_tunnel_by_tls),
     "proxy header": (serve(listener=PROXIED), lambda proxy: ask(proxy, V1 + GET)),
@@ -397,7 +400,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "backend that is not there": (nobody, ask),
     "https backend that is not there": (
         nobody_by_tls, ask),
-    "https backend": (https(answering(response())), ask),
+    "https backend": (https(response_script(response())), ask),
     "https backend that closes": (https(closing), ask),
     "https backend that resets": (https(resetting), ask),
     "https backend of another name": (https(closing, by_tls(name="other.example")), ask),
@@ -419,7 +422,7 @@ def test_closed_connections_leak_no_objects(kind: str) -> None:
         until(lambda: not proxy.clients, "nobody connected")
         forget()
         gc.collect()
-        with no_collections():
+        with gc_paused():
             before = objects()
             for _ in range(COUNT):
                 visit(proxy)
@@ -440,14 +443,14 @@ def test_memory_is_returned_to_the_os_after_many_disconnects(
 ) -> None:
     """Regression: heap fragmentation kept the memory of 800 closed connections in the worker."""
     given: list[int] = []
-    monkeypatch.setattr(server, "LEFT_MIN", 6)
+    monkeypatch.setattr(server, "TRIM_AFTER_CLIENTS", 6)
     with served() as proxy:
 
         def note() -> None:
             given.append(proxy.clients)
-            give_back_freed_memory()
+            malloc_trim()
 
-        monkeypatch.setattr(server, "give_back_freed_memory", note)
+        monkeypatch.setattr(server, "malloc_trim", note)
         socks = [proxy.connect() for _ in range(10)]
         until(lambda: proxy.clients == 10, "all of them")
         proxy.await_ticks(2)

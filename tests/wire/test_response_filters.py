@@ -7,13 +7,13 @@ import threading
 
 import pytest
 
-from lb.proxy.bodies.splice_download import SPLICED_MIN, Splice
-from lb.proxy.route_context import HELD_BYTES_MAX
-from wire.harness import Connection, Origin, Proxy, answering, read_response, response, until
-from wire.plugin_harness import hooked
+from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, Splice
+from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
+from wire.plugin_harness import proxy_with_hooks
 
 GET = b"GET /file HTTP/1.1\r\nHost: a\r\n\r\n"
-BODY = random.Random(3).randbytes(SPLICED_MIN * 12 + 4321)
+BODY = random.Random(3).randbytes(DOWNLOAD_SPLICE_MIN * 12 + 4321)
 AT_ONCE = """
     def on_response(self, req, res):
         res.headers.set("X-Seen", "yes")
@@ -28,14 +28,14 @@ LATER = """
 @pytest.mark.parametrize("hooks", [AT_ONCE, LATER])
 def test_header_only_plugin_does_not_prevent_splicing(hooks: str) -> None:
     with (
-        Origin(answering(response(BODY))) as origin,
-        hooked([origin], {"one": hooks, "two": hooks}) as proxy,
+        Origin(response_script(response(BODY))) as origin,
+        proxy_with_hooks([origin], {"one": hooks, "two": hooks}) as proxy,
         proxy.connect_slowly() as sock,
     ):
         buffer = bytearray()
         for _ in range(2):
             sock.sendall(GET)
-            until(lambda: proxy.call(lambda: Splice.running), "a splice")
+            until(lambda: proxy.call(lambda: Splice.active_count), "a splice")
             head, body = read_response(sock, buffer)
             assert body == BODY
             assert b"X-Seen: yes" in head
@@ -53,6 +53,6 @@ def test_retry_buffer_is_released_once_the_response_starts() -> None:
     with Origin(answer) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9000\r\n\r\n" + bytes(9000))
         assert sock.recv(1000).startswith(b"HTTP/1.1 200 ")
-        room = proxy.call(lambda: proxy.server.worker.room)
+        room = proxy.call(lambda: proxy.server.worker.buffer_budget)
         done.set()
-        assert room == HELD_BYTES_MAX
+        assert room == BUFFERED_BYTES_MAX

@@ -10,10 +10,10 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
-from http2.harness import connect, speaking
+from http2.harness import connect, h2_script
 from lb.model import Endpoint, Listener, Route, Upstream, UpstreamTimeouts
-from wire.harness import DEADLINE_S, Origin, Proxy, answering, read_response, response
-from wire.plugin_harness import hooked, install
+from wire.harness import DEADLINE_S, Origin, Proxy, read_response, response, response_script
+from wire.plugin_harness import install, proxy_with_hooks
 
 SAYS = {b"alt-svc": b'h3=":8443"; ma=2592000', b"x-a": b"1"}
 SETS = """
@@ -42,10 +42,10 @@ def fields_by(client: int, proxy: Proxy) -> dict[bytes, bytes]:
 @pytest.mark.parametrize(("client", "backend"), [(1, 1), (1, 2), (2, 1), (2, 2)])
 def test_backend_alt_svc_is_removed_but_a_plugin_can_set_it(client: int, backend: int) -> None:
     upstream, lines = Upstream("app"), [b"%b: %b" % field for field in SAYS.items()]
-    script = answering(response(b"ok", *lines))
+    script = response_script(response(b"ok", *lines))
     if backend == 2:
         upstream = replace(upstream, protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
-        script = speaking(speak)
+        script = h2_script(speak)
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         fields = fields_by(client, proxy)
         assert (fields.get(b"alt-svc"), fields[b"x-a"]) == (None, b"1")
@@ -62,7 +62,10 @@ def test_plugin_reply_has_one_date_and_preserves_non_ascii_bytes() -> None:
     def on_response(self, req, res):
         res.headers.set("X-Again", res.headers.get("x-name"))
     """
-    with Origin(answering(response())) as origin, hooked([origin], {"one": hooks}) as proxy:
+    with (
+        Origin(response_script(response())) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
+    ):
         name = "größe €".encode()
         head = proxy.talk(
             GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\nX-Name: " + name + b"\r\n\r\n")
@@ -80,8 +83,8 @@ def test_watching_a_body_preserves_content_length() -> None:
     def on_response(self, req, res): res.watch_body(self)
     """
     with (
-        Origin(answering(response(b"x" * 5000))) as origin,
-        hooked([origin], {"one": hooks}) as proxy,
+        Origin(response_script(response(b"x" * 5000))) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -100,8 +103,8 @@ def test_replacing_a_response_keeps_the_backend_connection(octets: bytes, waits:
         return reply(410) if res.backend else None
     """
     with (
-        Origin(answering(octets)) as origin,
-        hooked([origin], {"one": hooks}) as proxy,
+        Origin(response_script(octets)) as origin,
+        proxy_with_hooks([origin], {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(3):
@@ -112,11 +115,11 @@ def test_replacing_a_response_keeps_the_backend_connection(octets: bytes, waits:
 
 @pytest.mark.parametrize("cookie", ["a=1", "uid=", 'uid=""'])
 def test_clients_without_the_split_cookie_are_split_by_address(cookie: str) -> None:
-    """Without the cookie, the split behaves as with `client_ip`."""
+    """Without the cookie, the split behaves as with `parse_client_ip`."""
     split = Route("all", split=(("app", 0.5), ("none", 0.5)), split_by="cookie:uid")
     listener = Listener("web", ("127.0.0.1:0",))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([Endpoint("a", origin.address)], listener=listener, routes=[split]) as proxy,
     ):
         statuses = []
@@ -133,8 +136,8 @@ def test_unix_socket_clients_are_spread_across_backends(tmp_path: Path) -> None:
     """They have no address, so hashing it would send them all to one upstream and backend."""
     split, file = Route("all", split=(("app", 0.5), ("none", 0.5))), f"{tmp_path}/web"
     with (
-        Origin(answering(response(b"a"))) as one,
-        Origin(answering(response(b"b"))) as other,
+        Origin(response_script(response(b"a"))) as one,
+        Origin(response_script(response(b"b"))) as other,
         Proxy([one, other], upstream=Upstream("app", balance="hash"), routes=[split]) as proxy,
         socket.socket(socket.AF_UNIX) as listening,
     ):

@@ -18,12 +18,12 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.plugin_harness import hooked, plugin
+from wire.plugin_harness import plugin, proxy_with_hooks
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 4\r\n\r\nbody"
 PUT = GET_CLOSE.replace(b"GET", b"PUT")
@@ -35,8 +35,8 @@ BUSY = response(b"busy", status=b"503 Service Unavailable")
 def test_listed_statuses_are_retried_on_another_backend(octets: bytes) -> None:
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
     with (
-        Origin(answering(BUSY)) as busy,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(BUSY)) as busy,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([busy, good], upstream=upstream) as proxy,
     ):
         answers = {proxy.talk(octets)[-4:] for _ in range(6)}
@@ -49,7 +49,7 @@ def test_listed_statuses_are_retried_on_another_backend(octets: bytes) -> None:
 
 def test_listed_status_is_returned_if_no_retry_is_possible() -> None:
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
-    with Origin(answering(BUSY)) as one, Origin(answering(BUSY)) as two:
+    with Origin(response_script(BUSY)) as one, Origin(response_script(BUSY)) as two:
         with Proxy([one, two], upstream=upstream) as proxy:
             assert proxy.talk(GET_CLOSE).endswith(b"busy")
             assert len(one.requests) + len(two.requests) == 2
@@ -63,8 +63,8 @@ def test_404_can_be_retried_on_another_mirror() -> None:
     """apt sees this when an index lists a file that has not reached all mirrors yet."""
     upstream = Upstream("app", retries=Retries(statuses=(404,)))
     with (
-        Origin(answering(response(b"none", status=b"404 Not Found"))) as late,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"none", status=b"404 Not Found"))) as late,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([late, good], upstream=upstream) as proxy,
     ):
         assert {proxy.talk(GET_CLOSE)[-4:] for _ in range(6)} == {b"good"}
@@ -102,8 +102,8 @@ def test_range_response_that_violates_if_range_is_refetched(said: bytes, rest: b
 def test_unlisted_statuses_are_not_retried() -> None:
     upstream = Upstream("app", retries=Retries(statuses=(502,)))
     with (
-        Origin(answering(BUSY)) as busy,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(BUSY)) as busy,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([busy, good], upstream=upstream) as proxy,
     ):
         assert {proxy.talk(GET_CLOSE)[-4:] for _ in range(4)} == {b"busy", b"good"}
@@ -116,7 +116,7 @@ def test_non_idempotent_setting_retries_any_method() -> None:
     upstream = Upstream("app", retries=Retries(non_idempotent=True))
     with (
         Origin(closing) as bad,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good], upstream=upstream) as proxy,
     ):
         assert {proxy.talk(POST)[-4:] for _ in range(4)} == {b"good"}
@@ -133,7 +133,7 @@ def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
 
     with (
         Origin(dying) as one,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([one, good]) as proxy,
         ThreadPoolExecutor(40) as clients,
     ):
@@ -148,7 +148,7 @@ def test_read_only_webdav_methods_are_retried() -> None:
 
     with (
         Origin(closing) as bad,
-        Origin(answering(response(b"good"))) as good,
+        Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good]) as proxy,
     ):
         for method in (b"PROPFIND", b"REPORT"):
@@ -224,7 +224,10 @@ def test_disconnect_frees_a_slot_in_the_queue() -> None:
     upstream = Upstream(
         "app", limits=UpstreamLimits(requests_per_backend=1, queue=2, queue_timeout=60.0)
     )
-    with Origin(answering(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
+    with (
+        Origin(response_script(response(), go)) as origin,
+        Proxy([origin], upstream=upstream) as proxy,
+    ):
         queue = proxy.server.config.upstreams["app"]._queue
         socks = [proxy.connect() for _ in range(4)]
         socks[0].sendall(GET_CLOSE)
@@ -248,7 +251,10 @@ def test_request_that_left_the_queue_is_not_forwarded() -> None:
     upstream = Upstream(
         "app", limits=UpstreamLimits(requests_per_backend=1, queue=5, queue_timeout=9)
     )
-    with Origin(answering(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
+    with (
+        Origin(response_script(response(), go)) as origin,
+        Proxy([origin], upstream=upstream) as proxy,
+    ):
         first, leaving, last = proxy.connect(), proxy.connect(), proxy.connect()
         first.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: origin.requests)
@@ -273,8 +279,8 @@ def test_queued_request_uses_a_newly_added_backend() -> None:
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with (
-        Origin(answering(response(b"held"), go)) as busy,
-        Origin(answering(response(b"new"))) as new,
+        Origin(response_script(response(b"held"), go)) as busy,
+        Origin(response_script(response(b"new"))) as new,
         Proxy([busy], upstream=upstream) as proxy,
         proxy.connect() as first,
         proxy.connect() as second,
@@ -304,7 +310,7 @@ def test_queued_request_keeps_its_hash_key(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(LiveUpstream, "pick", noted)
     with (
-        Origin(answering(response(), go)) as origin,
+        Origin(response_script(response(), go)) as origin,
         Proxy([origin], upstream=upstream) as proxy,
         proxy.connect() as first,
         proxy.connect() as second,
@@ -332,7 +338,7 @@ def test_requests_avoid_a_backend_at_its_limit() -> None:
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1))
     with (
         Origin(holding) as full,
-        Origin(answering(response(b"free"))) as free,
+        Origin(response_script(response(b"free"))) as free,
         Proxy([Endpoint("full", full.address), free], upstream=upstream) as proxy,
     ):
         held = proxy.connect()
@@ -361,9 +367,9 @@ def test_on_finish_reports_every_attempt() -> None:
         self.ends.append(end)
     """
     with Origin(resetting) as one, \
-            Origin(answering(response(b"b"))) as two:  # fmt: skip
+            Origin(response_script(response(b"b"))) as two:  # fmt: skip
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
-        with hooked(endpoints, {"one": hooks}) as proxy:
+        with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             proxy.talk(GET_CLOSE)
             until(lambda: plugin(proxy).ends, "an end")
             [end] = plugin(proxy).ends

@@ -20,10 +20,10 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -66,7 +66,7 @@ def request(*fields: bytes, line: bytes = b"GET / HTTP/1.1", body: bytes = b"") 
 
 def through(*requests: bytes, upstream: Upstream | None = None) -> tuple[list[bytes], list[bytes]]:
     """Send each request on a new connection; return the responses and forwarded requests."""
-    with Origin(answering(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
         answers = [proxy.talk(each) for each in requests]
     return answers, origin.requests
 
@@ -475,7 +475,7 @@ def test_duty_36_non_ascii_target_is_percent_encoded(tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     route = Route("size", path="/gr%c3%b6%c3%9fe", respond=Respond(204))
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], routes=[route], listener=LISTENER, log=str(log)) as proxy,
     ):
         passed = proxy.talk(request(line="GET /ö?q=größe HTTP/1.1".encode()))
@@ -579,13 +579,13 @@ def test_duty_35_requests_after_connection_close_are_ignored() -> None:
 
 @pytest.mark.parametrize("option", [b"CLOSE", b"keep-alive, close", b"x ,\tClose", b"close, x"])
 def test_duty_35_close_is_found_among_other_options(option: bytes) -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: " + option + b"\r\n\r\n")
     assert b"\r\nConnection: close\r\n" in answer
 
 
 def test_duty_35_client_close_does_not_close_the_backend_connection() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             proxy.talk(request())
     assert len(origin.connections) == 1
@@ -593,7 +593,11 @@ def test_duty_35_client_close_does_not_close_the_backend_connection() -> None:
 
 def test_duty_34_pipelined_responses_are_in_request_order() -> None:
     """The proxy generates the second response itself, but sends it after the first."""
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         trace = b"OPTIONS /2 HTTP/1.1\r\nHost: a\r\nMax-Forwards: 0\r\n\r\n"
         sock.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n" + trace + request())
         buffer = bytearray()

@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from lb.http1.parser import REPLY_HEAD_BYTES_MAX
+from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
 from lb.model import Upstream, UpstreamTimeouts
 from wire.harness import (
     DEADLINE_S,
@@ -20,10 +20,10 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 
@@ -35,13 +35,17 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 def through(answered: bytes, request: bytes = GET_CLOSE) -> bytes:
     """Return what the client receives when the backend sends `answered`."""
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
         return proxy.talk(request)
 
 
 def refused(answered: bytes) -> None:
     """Assert that the response causes a 502 and that its connection is not reused."""
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(answered)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         for number in (1, 2):
             sock.sendall(GET)
             head, body = read_response(sock)
@@ -53,7 +57,7 @@ def refused(answered: bytes) -> None:
 
 def connections_after(answered: bytes, request: bytes = GET_CLOSE) -> int:
     """Return how many backend connections three requests on new connections took."""
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             assert proxy.talk(request).startswith(b"HTTP/1.1 ")
         return len(origin.connections)
@@ -285,7 +289,7 @@ def test_duty_31_status_and_reason_are_forwarded_unchanged(text: bytes) -> None:
 
 @pytest.mark.parametrize("whole", [True, False])
 def test_oversized_response_headers_cause_502(whole: bool) -> None:
-    big = b"HTTP/1.1 200 OK\r\nX: " + b"y" * REPLY_HEAD_BYTES_MAX
+    big = b"HTTP/1.1 200 OK\r\nX: " + b"y" * RESPONSE_HEAD_BYTES_MAX
     answer = through(big + (b"\r\nContent-Length: 0\r\n\r\n" if whole else b""))
     assert answer.startswith(b"HTTP/1.1 502 ")
     assert b"65536" in answer
@@ -312,7 +316,11 @@ def test_oversized_response_headers_cause_502(whole: bool) -> None:
 )
 def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, answered: bytes) -> None:
     request = method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"
-    with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(answered)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(request * 2)
         sock.sendall(request.replace(b"\r\n\r\n", b"\r\n" + CLOSE))
         answer = read_all(sock)
@@ -422,7 +430,7 @@ def test_interim_responses_respect_client_backpressure() -> None:
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(GET)
-        until(lambda: proxy.clogged)
+        until(lambda: proxy.is_write_blocked)
         before = -1
         while before != sent:
             before = sent
@@ -555,13 +563,13 @@ def test_responses_with_identical_headers_keep_their_own_bodies() -> None:
 @pytest.mark.parametrize("pieces", [1, 40], ids=["at once", "by octets"])
 def test_headers_with_only_bare_lf_line_endings_are_accepted(pieces: int) -> None:
     """MicroPython boards and netcat scripts respond this way. The body is left unchanged."""
-    octets = b"HTTP/1.0 200 OK\nX-A: 1\n\na\r\n\r\nb\n\nc"
+    data = b"HTTP/1.0 200 OK\nX-A: 1\n\na\r\n\r\nb\n\nc"
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        size = len(octets) // pieces + 1
-        for start in range(0, len(octets), size):
-            connection.send(octets[start : start + size])
+        size = len(data) // pieces + 1
+        for start in range(0, len(data), size):
+            connection.send(data[start : start + size])
         connection.close()
 
     with Origin(script) as origin, Proxy([origin]) as proxy:

@@ -11,9 +11,9 @@ from dataclasses import replace
 import pytest
 
 from lb.config.upstreams import Health
-from lb.health.probe import ProbeClient, ProbeResult, Subject
+from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
 from lb.model import Endpoint, Upstream
-from lb.net.proxy_protocol import Ends, read_proxy_header, write_proxy_header
+from lb.net.proxy_protocol import ProxyAddresses, encode_proxy_header, parse_proxy_header
 from wire.harness import (
     DEADLINE_S,
     GET,
@@ -21,12 +21,12 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
-from wire.tls_harness import BACKEND, MATERIAL, secure, trusting, upstream
+from wire.tls_harness import BACKEND, MATERIAL, tls_endpoint, trusting_context, upstream
 
 CLOSE = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 VERSIONS = pytest.mark.parametrize("version", ["v1", "v2"])
@@ -36,25 +36,25 @@ class Told(Origin):
     """A backend that requires a PROXY header and records it for each connection."""
 
     def __init__(self, then: Callable[[Connection], None] | None = None) -> None:
-        self.told: list[Ends | None] = []
+        self.told: list[ProxyAddresses | None] = []
         self._then = then
         super().__init__(self._listen)
 
     def _listen(self, connection: Connection, number: int) -> None:
-        while (header := read_proxy_header(connection._buffer)) is None:
+        while (header := parse_proxy_header(connection._buffer)) is None:
             more = connection.sock.recv(1)  # Do not read into the TLS ClientHello.
             if not more:
                 return
             connection._buffer += more
-        self.told.append(header.ends)
+        self.told.append(header.addresses)
         connection._buffer = b""
         if self._then is not None:
             self._then(connection)
-        answering(response())(connection, number)
+        response_script(response())(connection, number)
 
 
-def ends_of(sock: socket.socket) -> Ends:
-    return Ends(sock.getsockname(), sock.getpeername())
+def ends_of(sock: socket.socket) -> ProxyAddresses:
+    return ProxyAddresses(sock.getsockname(), sock.getpeername())
 
 
 def ask(sock: socket.socket) -> None:
@@ -89,7 +89,7 @@ def test_over_tls_the_header_comes_first(version: str) -> None:
     policy = replace(upstream(), proxy_protocol=version)
     with (
         Told(shake) as origin,
-        Proxy([secure(origin)], upstream=policy, material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=policy, material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         ask(sock)
@@ -99,10 +99,10 @@ def test_over_tls_the_header_comes_first(version: str) -> None:
 
 def test_addresses_from_an_incoming_proxy_header_are_forwarded() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
-    said = Ends(("2001:db8::7", 99), ("2001:db8::1", 443))
+    said = ProxyAddresses(("2001:db8::7", 99), ("2001:db8::1", 443))
     policy = Upstream("app", proxy_protocol="v2")
     with Told() as origin, Proxy([origin], listener=listener, upstream=policy) as proxy:
-        proxy.talk(write_proxy_header("v1", said) + CLOSE)
+        proxy.talk(encode_proxy_header("v1", said) + CLOSE)
         assert origin.told == [said]
 
 
@@ -151,7 +151,7 @@ def test_idle_connections_of_disconnected_clients_are_evicted() -> None:
 
 def test_changing_proxy_protocol_prevents_connection_reuse() -> None:
     """A connection opened under the old setting would misidentify the next client."""
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         proxy.talk(CLOSE)
         until(lambda: proxy.idle == 1, "a connection kept")
         policy = Upstream("app", proxy_protocol="v1")
@@ -185,17 +185,19 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
 
     check = Health.model_validate({"type": "tcp"} if kind == "tcp" else {"path": "/healthz"})
     with Told(shake if kind == "https" else None) as origin:
-        subject = Subject(
-            "app", origin.address, "a", check, greeting=write_proxy_header(version, None)
+        subject = ProbeTarget(
+            "app", origin.address, "a", check, proxy_header=encode_proxy_header(version, None)
         )
         if kind == "https":
             address = f"https://{origin.address}"
-            subject = replace(subject, address=address, tls=trusting(), name="127.0.0.1")
+            subject = replace(
+                subject, address=address, tls=trusting_context(), server_name="127.0.0.1"
+            )
 
         async def probe() -> ProbeResult:
             asker = ProbeClient()
             try:
-                return await asker.ask(subject)
+                return await asker.probe(subject)
             finally:
                 await asker.close()
                 await no_sockets_left()

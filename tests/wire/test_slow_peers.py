@@ -14,11 +14,10 @@ from time import monotonic
 import pytest
 
 from lb.model import Listener, ListenerLimits, ListenerTimeouts, Route, Upstream, UpstreamTimeouts
-from lb.proxy.clients import client
-from lb.proxy.clients import http1 as client_http1
+from lb.proxy.clients import client, http1
 from lb.proxy.sockets import deadlines
-from lb.proxy.sockets.deadlines import NEVER, Deadlines
-from lb.proxy.sockets.read_after_reset import unread
+from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
+from lb.proxy.sockets.read_after_reset import read_remaining
 from wire.harness import (
     DEADLINE_S,
     GET,
@@ -27,10 +26,10 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.plugin_harness import install
@@ -75,12 +74,15 @@ def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
     """Regression: a slow reader caused a 504 for the next user of its backend connection."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     big = response(b"x" * 200_000)  # Usually one read, but more than the client accepts.
-    with Origin(answering(big)) as origin, Proxy([origin], upstream=upstream, narrow=True) as proxy:
+    with (
+        Origin(response_script(big)) as origin,
+        Proxy([origin], upstream=upstream, narrow=True) as proxy,
+    ):
         for _ in range(3):
             with proxy.connect_slowly() as sock:
                 sock.sendall(GET)
                 while proxy.idle == 0:
-                    until(lambda: proxy.clogged or proxy.idle, "more than it takes")
+                    until(lambda: proxy.is_write_blocked or proxy.idle, "more than it takes")
                     if proxy.idle == 0:  # It came in two reads.
                         sock.recv(65_536)
                 answer = proxy.talk(GET_CLOSE)
@@ -91,13 +93,13 @@ def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
 def test_backpressure_holds_after_an_async_response_hook() -> None:
     """Regression: reading resumed after the hook, buffering 60 MB for a stalled client."""
     with (
-        Origin(answering(response(b"x" * 4_000_000))) as origin,
+        Origin(response_script(response(b"x" * 4_000_000))) as origin,
         Proxy([origin], narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
         install(proxy, {"one": WAITS})
         sock.sendall(GET)
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         proxy.await_ticks(10)
         assert proxy.busy == 1, "what it has not read is with the backend"
 
@@ -106,13 +108,13 @@ def test_connection_is_reusable_after_an_async_response_hook() -> None:
     """Regression: the response was complete, and the connection was paused as it was reused."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     with (
-        Origin(answering(response(b"x" * 20_000))) as origin,
+        Origin(response_script(response(b"x" * 20_000))) as origin,
         Proxy([origin], upstream=upstream, narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
         install(proxy, {"one": WAITS})
         sock.sendall(GET)
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 ")
         assert len(origin.connections) == 1
 
@@ -123,12 +125,12 @@ def test_pipelining_client_that_never_reads_times_out(size: int) -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.2, stall=0.2))
     impatient = listener(header=0.2, stall=0.2, idle=0.2)
     with (
-        Origin(answering(response(b"x" * size))) as origin,
+        Origin(response_script(response(b"x" * size))) as origin,
         Proxy([origin], upstream=upstream, listener=impatient, narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(GET * 20)
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         until(lambda: proxy.clients == 0, "the client given up")
         assert proxy.running == 0
 
@@ -144,7 +146,7 @@ def test_client_that_never_reads_times_out_after_its_upload_ends() -> None:
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(POST_HEAD + b"bod")
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         sock.sendall(b"y")
         until(lambda: proxy.clients == 0, "the client given up")
 
@@ -153,13 +155,13 @@ def test_pipelined_requests_wait_until_responses_are_read() -> None:
     """Regression: a worker buffered every response for a client that read slowly."""
     size, count = 100_000, 20
     with (
-        Origin(answering(response(b"x" * size))) as origin,
+        Origin(response_script(response(b"x" * size))) as origin,
         Proxy([origin], narrow=True) as proxy,
         proxy.connect_slowly() as sock,
         proxy.connect() as other,
     ):
         sock.sendall(GET * count)
-        until(lambda: proxy.clogged and proxy.running == 0, "as many answers as fit")
+        until(lambda: proxy.is_write_blocked and proxy.running == 0, "as many answers as fit")
         before = len(origin.requests)
         for _ in range(20):
             other.sendall(GET)
@@ -173,15 +175,15 @@ def test_last_response_is_delivered_however_slowly_it_is_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Regression: a download was truncated if the client had sent data after its request."""
-    monkeypatch.setattr(client_http1, "LINGER_S", 0.05)
+    monkeypatch.setattr(http1, "LINGER_S", 0.05)
     size = 200_000
     with (
-        Origin(answering(response(b"x" * size))) as origin,
+        Origin(response_script(response(b"x" * size))) as origin,
         Proxy([origin], narrow=True) as proxy,
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(GET_CLOSE + b"GET /more HTTP/1.1\r\n\r\n")
-        until(lambda: proxy.clogged, "more than it takes")
+        until(lambda: proxy.is_write_blocked, "more than it takes")
         got = 0
         while proxy.running:
             got += len(sock.recv(4096))
@@ -193,12 +195,12 @@ def test_last_response_is_delivered_however_slowly_it_is_read(
 def test_steady_reader_does_not_time_out_behind_a_full_kernel_buffer() -> None:
     """Regression: 20 kB/s readers timed out while megabytes in the kernel blocked all writes."""
     with (
-        Origin(answering(response(bytes(20_000_000)))) as origin,
+        Origin(response_script(response(bytes(20_000_000)))) as origin,
         Proxy([origin], listener=listener(stall=0.3)) as proxy,
         proxy.connect_slowly() as sock,
     ):
         sock.sendall(GET)
-        until(lambda: proxy.clogged, "more than the kernel takes")
+        until(lambda: proxy.is_write_blocked, "more than the kernel takes")
         for _ in range(75):
             assert sock.recv(4096)
             proxy.await_ticks(1)
@@ -206,10 +208,10 @@ def test_steady_reader_does_not_time_out_behind_a_full_kernel_buffer() -> None:
 
 
 def test_backend_that_reads_an_upload_steadily_does_not_time_out() -> None:
-    size, go_on = 20_000_000, threading.Event()
+    size, resume = 20_000_000, threading.Event()
 
     def script(connection: Connection, number: int) -> None:
-        while not go_on.is_set():
+        while not resume.is_set():
             assert connection.sock.recv(4096)
             proxy.await_ticks(1)
 
@@ -223,7 +225,7 @@ def test_backend_that_reads_an_upload_steadily_does_not_time_out() -> None:
                 sock.sendall(bytes(size))
             proxy.await_ticks(75)
             assert proxy.running == 1
-        go_on.set()
+        resume.set()
         proxy.await_ticks(1)  # The script needs one more tick to finish.
 
 
@@ -254,7 +256,7 @@ def test_response_timeout_starts_once_the_backend_has_the_upload() -> None:
 def test_stall_timeout_starts_at_the_end_of_the_headers() -> None:
     """Regression: an upload timed out at its first byte because its headers had been slow."""
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener(stall=0.3)) as proxy,
         proxy.connect() as sock,
     ):
@@ -268,7 +270,7 @@ def test_stall_timeout_starts_at_the_end_of_the_headers() -> None:
 
 def test_waiting_for_100_continue_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a client got a 408 while waiting for a slow backend's 100 Continue."""
-    monkeypatch.setattr(client, "SILENCE_S", DEADLINE_S)
+    monkeypatch.setattr(client, "BODY_PAUSE_S", DEADLINE_S)
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -322,7 +324,7 @@ def test_body_slower_than_body_rate_gets_408(
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))
     log = tmp_path / "access.log"
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=slow, log=str(log)) as proxy,
         proxy.connect() as sock,
     ):
@@ -335,7 +337,7 @@ def test_body_slower_than_body_rate_gets_408(
         assert answer.startswith(b"HTTP/1.1 408 ")
         assert b"more slowly than listener.web.limits.body_rate" in answer
         assert sent > 3, "as long as the grace lasted"
-        met = proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
+        met = proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit")
         assert met == {("body_rate",): 1}
     [line] = map(json.loads, log.read_text().splitlines())
     assert (line["status"], line["outcome"]) == (408, "client_slow")
@@ -350,7 +352,7 @@ def test_body_faster_than_body_rate_may_take_long(
     piece = b"64\r\n" + b"x" * 100 + b"\r\n" if chunked else b"x" * 100
     framing = b"Transfer-Encoding: chunked" if chunked else b"Content-Length: 2000"
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=slow) as proxy,
         proxy.connect() as sock,
     ):
@@ -365,7 +367,7 @@ def test_body_faster_than_body_rate_may_take_long(
 def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPatch) -> None:
     """The body_rate clock stops while reading is paused or 100 Continue is pending."""
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.2)
-    monkeypatch.setattr(client, "SILENCE_S", DEADLINE_S)
+    monkeypatch.setattr(client, "BODY_PAUSE_S", DEADLINE_S)
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))
     go = threading.Event()
 
@@ -397,7 +399,7 @@ def test_lingering_close_works_if_two_timeouts_expire_together(
     monkeypatch.setattr(deadlines, "TICK_S", 0.25)  # Both expire in one tick.
     routes = [Route("up", path="/", upstream="app", timeout=0.3)]
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener(stall=0.3), routes=routes) as proxy,
     ):
         socks = [proxy.connect() for _ in range(12)]
@@ -406,9 +408,9 @@ def test_lingering_close_works_if_two_timeouts_expire_together(
         until(lambda: len(origin.connections) == 12, "every upload at its backend")
         until(lambda: proxy.running == 0, "every answer")
         proxy.await_ticks(1)
-        for octets in (b"d", b"y"):  # The first would get a RST if the proxy had stopped reading.
+        for data in (b"d", b"y"):  # The first would get a RST if the proxy had stopped reading.
             for sock in socks:
-                sock.sendall(octets)
+                sock.sendall(data)
         for sock in socks:
             with sock:
                 assert read_all(sock)[9:12] in {b"408", b"504"}
@@ -429,7 +431,7 @@ def test_deadline_extended_during_the_same_tick_does_not_fire() -> None:
     one, two = Waiting(), Waiting()
     one.other, two.other = two, one
     with Proxy([]) as proxy:
-        clock: Deadlines = proxy.server.worker.deadlines
+        clock: DeadlineTimer = proxy.server.worker.deadlines
 
         def watch_both() -> None:
             clock.watch(one)
@@ -438,7 +440,7 @@ def test_deadline_extended_during_the_same_tick_does_not_fire() -> None:
         proxy.call(watch_both)
         until(lambda: ended, "a deadline")
         proxy.await_ticks(1)
-        proxy.call(lambda: (clock.forget(one), clock.forget(two)))
+        proxy.call(lambda: (clock.unwatch(one), clock.unwatch(two)))
     assert {id(each) for each in ended} in ({id(one)}, {id(two)})
 
 
@@ -459,11 +461,11 @@ def test_failing_deadline_callback_does_not_block_the_others() -> None:
             ended.append(self.number)
 
     with Proxy([]) as proxy:
-        clock: Deadlines = proxy.server.worker.deadlines
+        clock: DeadlineTimer = proxy.server.worker.deadlines
         all_of_them = [Waiting(number) for number in range(10)]
         proxy.call(lambda: [clock.watch(each) for each in all_of_them])
         until(lambda: len(ended) == 9, "all others")
-        proxy.call(lambda: [clock.forget(each) for each in all_of_them])
+        proxy.call(lambda: [clock.unwatch(each) for each in all_of_them])
         assert isinstance(proxy.errors[0]["exception"], ValueError)
         proxy.errors.clear()
 
@@ -472,12 +474,12 @@ def test_unread_returns_nothing_for_a_closed_socket() -> None:
     """The request must still end if the descriptor is closed."""
     transport = asyncio.Transport({"socket": socket.socket()})
     transport.get_extra_info("socket").close()
-    assert unread(transport) == []
+    assert read_remaining(transport) == []
 
 
-def apart(sock: socket.socket, octets: bytes) -> None:
+def apart(sock: socket.socket, data: bytes) -> None:
     """Send headers and body separately, so that Nagle's algorithm waits for an ACK in between."""
-    head, end, body = octets.partition(b"\r\n\r\n")
+    head, end, body = data.partition(b"\r\n\r\n")
     sock.sendall(head + end)
     if body:
         sock.sendall(body)

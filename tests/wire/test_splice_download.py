@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from lb.model import Upstream, UpstreamTimeouts
-from lb.proxy.bodies.splice_download import ROUNDS_MAX, SPLICED_MIN, SPLICES_MAX, Splice
+from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, ROUNDS_MAX, SPLICES_MAX, Splice
 from lb.proxy.bodies.splice_upload import PIPE_BYTES
 from wire.harness import (
     DEADLINE_S,
@@ -24,31 +24,31 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
 
 GET = b"GET /file HTTP/1.1\r\nHost: a\r\n\r\n"
-BODY = random.Random(7).randbytes(SPLICED_MIN * 9 + 12_345)
+BODY = random.Random(7).randbytes(DOWNLOAD_SPLICE_MIN * 9 + 12_345)
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(BODY)
 RESET = struct.pack("ii", 1, 0)
 
 
 def begun(proxy: Proxy) -> int:
     """Wait until a splice is running, and return the number of splices."""
-    return int(until(lambda: proxy.call(lambda: Splice.running), "a splice"))
+    return int(until(lambda: proxy.call(lambda: Splice.active_count), "a splice"))
 
 
 def over(proxy: Proxy) -> None:
     """Wait until no splice or request is running."""
-    until(lambda: proxy.call(lambda: not Splice.running), "the splice's end")
+    until(lambda: proxy.call(lambda: not Splice.active_count), "the splice's end")
     until(lambda: not proxy.running, "the request ends")
 
 
 def test_bodies_arrive_intact_and_connections_are_reused() -> None:
-    with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response(BODY))) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             buffer = bytearray()
             for _ in range(3):
@@ -65,12 +65,12 @@ def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.Mo
     pieces = 256
     piece = bytes(1024 * 1024)
     moved = [0]  # bytes per loop iteration
-    pull = Splice._pull
+    pull = Splice._fill_pipe
 
     def count(splice: Splice) -> None:
-        before = splice._left
+        before = splice._remaining
         pull(splice)
-        moved[-1] += before - splice._left
+        moved[-1] += before - splice._remaining
 
     def send(connection: Connection, number: int) -> None:
         connection.request()
@@ -78,7 +78,7 @@ def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.Mo
         for _ in range(pieces):
             connection.send(piece)
 
-    monkeypatch.setattr(Splice, "_pull", count)
+    monkeypatch.setattr(Splice, "_fill_pipe", count)
     with Origin(send) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
 
         def turn() -> None:
@@ -100,7 +100,10 @@ def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.Mo
 
 
 def test_bytes_after_the_body_are_not_forwarded() -> None:
-    with Origin(answering(response(BODY) + b"HTTP/1.1 200")) as origin, Proxy([origin]) as proxy:
+    with (
+        Origin(response_script(response(BODY) + b"HTTP/1.1 200")) as origin,
+        Proxy([origin]) as proxy,
+    ):
         with proxy.connect_slowly() as sock:
             for _ in range(2):
                 sock.sendall(GET)
@@ -120,7 +123,7 @@ def test_descriptor_exhaustion_during_setup_leaks_nothing(monkeypatch: pytest.Mo
         return copy
 
     async def begin(end: Any) -> None:
-        Splice(end, end, SPLICED_MIN, lambda _: None, lambda _: None)
+        Splice(end, end, DOWNLOAD_SPLICE_MIN, lambda _: None, lambda _: None)
 
     before = os.listdir("/proc/self/fd")
     monkeypatch.setattr(os, "dup", dup)
@@ -130,19 +133,19 @@ def test_descriptor_exhaustion_during_setup_leaks_nothing(monkeypatch: pytest.Mo
 
 
 def test_body_is_copied_when_the_splice_limit_is_reached() -> None:
-    with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
-        proxy.call(lambda: setattr(Splice, "running", SPLICES_MAX))
+    with Origin(response_script(response(BODY))) as origin, Proxy([origin]) as proxy:
+        proxy.call(lambda: setattr(Splice, "active_count", SPLICES_MAX))
         try:
             with proxy.connect() as sock:
                 sock.sendall(GET)
                 assert read_response(sock)[1] == BODY
         finally:
-            proxy.call(lambda: setattr(Splice, "running", 0))
+            proxy.call(lambda: setattr(Splice, "active_count", 0))
 
 
 @pytest.mark.parametrize("reset", [False, True])
 def test_client_disconnect_ends_the_splice(reset: bool) -> None:
-    with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response(BODY))) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             sock.sendall(GET)
             begun(proxy)
@@ -161,7 +164,7 @@ def test_backend_disconnect_aborts_the_response(reset: bool) -> None:
 
     def leave(connection: Connection, number: int) -> None:
         connection.request()
-        connection.send(HEAD + BODY[: SPLICED_MIN * 2])
+        connection.send(HEAD + BODY[: DOWNLOAD_SPLICE_MIN * 2])
         go.wait(DEADLINE_S)
         if reset:
             connection.reset()
@@ -195,14 +198,16 @@ def test_stalled_client_times_out_but_a_slow_one_does_not() -> None:
     """A slow client's send queue does not shrink, because the pipe keeps refilling it."""
     listener = replace(LISTENER, timeouts=replace(LISTENER.timeouts, stall=0.5))
     with (
-        Origin(answering(response(BODY))) as origin,
+        Origin(response_script(response(BODY))) as origin,
         Proxy([origin], listener=listener, narrow=True) as proxy,
     ):
         with proxy.connect_slowly() as slow, proxy.connect_slowly() as silent:
             slow.sendall(GET)
             silent.sendall(GET)
             buffer = bytearray()
-            while proxy.call(lambda: Splice.running) < 2:  # Already buffered data is sent first.
+            while (
+                proxy.call(lambda: Splice.active_count) < 2
+            ):  # Already buffered data is sent first.
                 buffer += slow.recv(65536)
                 silent.recv(65536)
             for _ in range(8):

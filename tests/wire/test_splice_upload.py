@@ -14,21 +14,27 @@ from typing import cast
 
 import pytest
 
-from lb.proxy.bodies.splice_upload import PASSED_MIN, pass_on
-from lb.proxy.clients.head_reader import HEAD
+from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_available
+from lb.proxy.clients.head_reader import HEAD_BUFFER
 from wire.harness import (
     DEADLINE_S,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
 
 BODY = random.Random(7).randbytes(500_000)
-SIZES = [PASSED_MIN - 1, PASSED_MIN, PASSED_MIN + len(HEAD) + 1, 65_536, len(BODY)]
+SIZES = [
+    UPLOAD_SPLICE_MIN - 1,
+    UPLOAD_SPLICE_MIN,
+    UPLOAD_SPLICE_MIN + len(HEAD_BUFFER) + 1,
+    65_536,
+    len(BODY),
+]
 
 
 def post(body: bytes, method: bytes = b"POST") -> bytes:
@@ -52,9 +58,9 @@ def test_bodies_of_all_sizes_arrive_intact_in_both_directions(
     splice = os.splice
 
     def spy(source: int, sink: int, most: int, *, flags: int) -> int:
-        octets = splice(source, sink, most, flags=flags)
-        moved.append(octets)
-        return octets
+        data = splice(source, sink, most, flags=flags)
+        moved.append(data)
+        return data
 
     def echo(connection: Connection, number: int) -> None:
         while request := connection.request():
@@ -68,9 +74,9 @@ def test_bodies_of_all_sizes_arrive_intact_in_both_directions(
             sock.sendall(post(body, (b"POST", b"PUT")[turn % 2]))
             assert read_response(sock, buffer)[1] == body
         until(lambda: proxy.reading.refresh().total("lb_requests_total") == turn + 1, "the last")
-        octets = 4 * sum(SIZES[:-1]) + sum(len(BODY[turn:]) for turn in range(4, 20, 5))
-        assert proxy.reading.total("lb_request_bytes_total") == octets
-        assert proxy.reading.total("lb_response_bytes_total") > octets
+        data = 4 * sum(SIZES[:-1]) + sum(len(BODY[turn:]) for turn in range(4, 20, 5))
+        assert proxy.reading.total("lb_request_bytes_total") == data
+        assert proxy.reading.total("lb_response_bytes_total") > data
     assert sum(moved) > 0
 
 
@@ -97,10 +103,12 @@ def test_a_backend_that_reads_slowly_gets_all_of_it() -> None:
 
 def test_pipelined_requests_get_responses_in_order() -> None:
     """This holds even if the first read ends in the middle of a request."""
-    heads = [b"GET /%d HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (n, b"x" * 3000) for n in range(5)]
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    header_blocks = [
+        b"GET /%d HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (n, b"x" * 3000) for n in range(5)
+    ]
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
-            sock.sendall(post(BODY[:70_000]) + b"".join(heads) + post(BODY))
+            sock.sendall(post(BODY[:70_000]) + b"".join(header_blocks) + post(BODY))
             buffer = bytearray()
             for _ in range(7):
                 assert read_response(sock, buffer)[1] == b"ok"
@@ -127,7 +135,7 @@ def test_rejection_from_a_backend_that_stops_reading_is_forwarded() -> None:
 
 
 def test_client_disconnect_mid_body_aborts_the_request() -> None:
-    with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
             sock.sendall(post(BODY)[:-1])
         until(lambda: not proxy.running, "the request ends")
@@ -148,11 +156,11 @@ def test_bytes_that_a_full_socket_rejects_are_returned_and_not_leaked() -> None:
         with suppress(BlockingIOError):
             while True:
                 full += sink.send(bytes(4096))
-        taken, untaken = pass_on(transport(source), transport(sink), 40_000)
+        taken, untaken = splice_available(transport(source), transport(sink), 40_000)
         assert 0 < taken <= 40_000
         assert untaken == BODY[:taken]
         while full:
             full -= len(far.recv(full))
-        more, untaken = pass_on(transport(source), transport(sink), 60_000)
+        more, untaken = splice_available(transport(source), transport(sink), 60_000)
         assert far.recv(60_000) == BODY[taken : taken + more]
         assert untaken == b""

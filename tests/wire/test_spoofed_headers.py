@@ -14,10 +14,10 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded, TrailersReceived
 
-from http2.harness import connect, say
-from lb.http.header_policy import FAMILIES, NAMES
+from http2.harness import connect, send_ok
+from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
 from lb.model import Listener, Route, Upstream, UpstreamTimeouts
-from wire.harness import Connection, Origin, Proxy, answering, response
+from wire.harness import Connection, Origin, Proxy, response, response_script
 from wire.plugin_harness import install
 
 FAMILIAR: Final = (
@@ -28,7 +28,11 @@ FAMILIAR: Final = (
     "X-Forwarded", "Forwarded-For", "Script-Name", "X-Host", "X-Middleware-Subrequest",
     "X-Auth-Request-Email", "X-SSL-Client-Verify", "X-WEBAUTH-USER", "X-Request-ID",
 )  # fmt: skip
-STRANGE: Final = [*FAMILIAR, *(f"{each.decode()}z" for each in FAMILIES), *map(bytes.decode, NAMES)]
+STRANGE: Final = [
+    *FAMILIAR,
+    *(f"{each.decode()}z" for each in IDENTITY_PREFIXES),
+    *map(bytes.decode, IDENTITY_HEADERS),
+]
 SPELLINGS: Final = [
     spelt
     for name in STRANGE
@@ -61,7 +65,7 @@ def reading(seen: list[tuple[bytes, bytes]]) -> Origin:
                         event.flow_controlled_length or 0, event.stream_id or 0
                     )
                 elif isinstance(event, StreamEnded) and asked is not None:
-                    say(h2, asked)
+                    send_ok(h2, asked)
             connection.send(h2.data_to_send())
 
     return Origin(script)
@@ -96,12 +100,12 @@ def arrived(names: list[str], *, client: int, backend: int, listener: Listener =
                     assert http2.wait(stream).status == 200
             else:
                 lines = "".join(f"{name}: made-up\r\n" for name in some)
-                octets = (
+                raw = (
                     "POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTrailer: x-trailed\r\n"
                     f"Transfer-Encoding: chunked\r\n{lines}\r\n"
                     f"3\r\nabc\r\n0\r\n{lines}X-Trailed: 1\r\n\r\n"
                 )
-                assert proxy.talk(octets.encode()).startswith(b"HTTP/1.1 200")
+                assert proxy.talk(raw.encode()).startswith(b"HTTP/1.1 200")
         got = b"\r\n".join(b"%b: %b" % field for field in seen) or b"".join(origin.requests)
     return got.decode("latin-1").lower()
 
@@ -141,17 +145,17 @@ def test_private_plugin_cookie_is_removed_on_other_routes() -> None:
     ask = "GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nCookie: {}\r\n\r\n"
     routes = [Route("own", path="/own", upstream="app")]
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=routes) as proxy,
     ):
         install(proxy, {"one": KNOWS}, route="own")
         for path in ("/own", "/other"):
             for cookies in ("a=1; door=open; doors=2", "door=open"):
                 assert proxy.talk(ask.format(path, cookies).encode()).startswith(b"HTTP/1.1 200")
-        heads = [each.lower() for each in origin.requests]
-        assert b"x-door: open" in heads[0]
-        assert b"cookie: a=1; doors=2\r\n" in heads[2]
-        assert b"door" not in heads[3]
+        header_blocks = [each.lower() for each in origin.requests]
+        assert b"x-door: open" in header_blocks[0]
+        assert b"cookie: a=1; doors=2\r\n" in header_blocks[2]
+        assert b"door" not in header_blocks[3]
 
 
 TELLS = """

@@ -20,17 +20,17 @@ import pytest
 
 from http2.harness import connect
 from lb.model import Files, Route
-from lb.proxy.static.file_cache import SAME_S, formatted
-from lb.support.safe_open import open_below
+from lb.proxy.static.file_cache import STAT_INTERVAL_S, format_mtime
+from lb.support.safe_open import open_beneath
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.plugin_harness import install, plugin
@@ -64,7 +64,7 @@ def serving(folder: Path, private: tuple[str, ...] = (), **files: object) -> Ite
 
 def answers(proxy: Proxy) -> dict[str, float]:
     """Return the static file response counts by status class."""
-    counted = proxy.reading.refresh().by("lb_backend_requests_total", "upstream", "code")
+    counted = proxy.reading.refresh().sum_by("lb_backend_requests_total", "upstream", "code")
     return {code: count for (upstream, code), count in counted.items() if not upstream and count}
 
 
@@ -218,7 +218,7 @@ def test_fallback_named_404_html_has_status_404(folder: Path) -> None:
 def test_missing_files_fall_through_to_the_upstream(folder: Path) -> None:
     route = Route("files", path="/", upstream="app", files=Files(str(folder)))
     with (
-        Origin(answering(response(b"app"))) as origin,
+        Origin(response_script(response(b"app"))) as origin,
         Proxy([origin], routes=[route]) as proxy,
         proxy.connect() as sock,
     ):
@@ -264,16 +264,18 @@ def test_symlink_switch_serves_the_new_release(folder: Path) -> None:
 
 def test_cached_file_is_revalidated_after_a_short_interval(folder: Path) -> None:
     with serving(folder) as proxy:
-        files = next(iter(proxy.server.config._folders._folders.values()))
-        until(lambda: ask(proxy, "/s/a.css")[2] == CSS and files._known, "a file that is not young")
-        known = files._known["a.css"]
-        form = known.forms[""]
+        files = next(iter(proxy.server.config._static_roots._caches.values()))
+        until(
+            lambda: ask(proxy, "/s/a.css")[2] == CSS and files._entries, "a file that is not young"
+        )
+        known = files._entries["a.css"]
+        form = known.variants[""]
         now = monotonic() + 10.0
         assert files.is_current(known, form, now)
         (folder / "a.css").write_bytes(b"new")
-        assert files.is_current(known, form, now + SAME_S / 2)
-        assert not files.is_current(known, form, now + SAME_S * 2)
-        assert not files.is_current(known, form, now + SAME_S * 2)
+        assert files.is_current(known, form, now + STAT_INTERVAL_S / 2)
+        assert not files.is_current(known, form, now + STAT_INTERVAL_S * 2)
+        assert not files.is_current(known, form, now + STAT_INTERVAL_S * 2)
 
 
 def ask(
@@ -348,9 +350,9 @@ def test_hung_disk_read_does_not_block_other_requests(
         if name.startswith("docs"):
             asked.set()
             answers.wait(DEADLINE_S)
-        return open_below(top, name, **how)  # type: ignore[arg-type]
+        return open_beneath(top, name, **how)  # type: ignore[arg-type]
 
-    monkeypatch.setattr("lb.proxy.static.file_cache.open_below", open_slowly)
+    monkeypatch.setattr("lb.proxy.static.file_cache.open_beneath", open_slowly)
     with serving(folder) as proxy, proxy.connect() as waiting, proxy.connect() as left:
         for sock in (left, waiting):
             sock.sendall(b"GET /s/docs/ HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -376,7 +378,7 @@ def test_rollout_config_serves_only_world_readable_files(folder: Path) -> None:
 def test_download_finishes_after_its_route_is_removed(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.proxy.static.file_origin.read_at_once", lambda *_: None)
+    monkeypatch.setattr("lb.proxy.static.file_origin.read_nowait", lambda *_: None)
     with serving(folder) as proxy, connect(proxy, acknowledges=False) as client:
         stream = client.send(b"/s/many.bin")
         while not client.answers[stream].body:
@@ -403,7 +405,7 @@ def test_file_truncated_during_a_download_does_not_look_complete(folder: Path) -
 
 def test_download_survives_a_reload(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Simulate a file system without non-blocking reads, so that a thread reads every piece.
-    monkeypatch.setattr("lb.proxy.static.file_origin.read_at_once", lambda *_: None)
+    monkeypatch.setattr("lb.proxy.static.file_origin.read_nowait", lambda *_: None)
     (folder / "many.bin").write_bytes(MANY * 8)
     with serving(folder) as proxy, proxy.connect_slowly() as sock:
         sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -436,7 +438,7 @@ def test_exception_in_a_disk_thread_causes_503(
 
     with serving(folder) as proxy:
         with monkeypatch.context() as patch:
-            patch.setattr("lb.proxy.static.file_cache.open_below", fail)
+            patch.setattr("lb.proxy.static.file_cache.open_beneath", fail)
             assert [ask(proxy, "/s/a.css")[0] for _ in range(5)] == [503] * 5
         assert ask(proxy, "/s/a.css")[0] == 200
 
@@ -455,8 +457,8 @@ def test_failure_to_start_a_thread_causes_503_and_recovers(
 
 
 def test_out_of_range_dates_are_omitted(folder: Path) -> None:
-    assert formatted(2**31) == "Tue, 19 Jan 2038 03:14:08 GMT"
-    assert formatted(0) == formatted(253_402_300_800) == ""
+    assert format_mtime(2**31) == "Tue, 19 Jan 2038 03:14:08 GMT"
+    assert format_mtime(0) == format_mtime(253_402_300_800) == ""
 
 
 WATCHING = """
@@ -503,9 +505,9 @@ def test_disk_result_after_a_timeout_is_ignored(
     def open_slowly(top: str, name: str, **how: bool) -> int:
         answers.wait(DEADLINE_S)
         opened.set()
-        return open_below(top, name, **how)  # type: ignore[arg-type]
+        return open_beneath(top, name, **how)  # type: ignore[arg-type]
 
-    monkeypatch.setattr("lb.proxy.static.file_cache.open_below", open_slowly)
+    monkeypatch.setattr("lb.proxy.static.file_cache.open_beneath", open_slowly)
     with serving(folder) as proxy, proxy.connect() as sock:
         (route,) = proxy._plans.routes
         proxy._plans = replace(proxy._plans, routes=(replace(route, timeout=0.01),))
@@ -514,7 +516,7 @@ def test_disk_result_after_a_timeout_is_ignored(
         until(lambda: plugin(proxy).pondering, "a plugin that looks at our 504")
         answers.set()
         until(opened.is_set, "the file")
-        (files,) = proxy.server.config._folders._folders.values()
+        (files,) = proxy.server.config._static_roots._caches.values()
         until(lambda: not files.disk.pending, "the disk's word")
         proxy.call(plugin(proxy).gate.set)
         got = read_all(sock)
@@ -566,15 +568,15 @@ def test_exact_and_regex_routes_look_up_the_full_path(folder: Path) -> None:
 def test_unused_large_file_is_closed(folder: Path) -> None:
     """If the file were deleted, an open descriptor would keep its disk space in use."""
     with serving(folder) as proxy:
-        [served] = proxy.server.config._folders._folders.values()
+        [served] = proxy.server.config._static_roots._caches.values()
         until(
-            lambda: ask(proxy, "/s/many.bin")[0] == 200 and proxy.call(lambda: served._open),
+            lambda: ask(proxy, "/s/many.bin")[0] == 200 and proxy.call(lambda: served._open_files),
             "a file that is no longer new, and stays open",
         )
 
         def an_hour_later() -> None:
-            served._known["many.bin"].asked_at -= 3600.0
+            served._entries["many.bin"].used_at -= 3600.0
 
         proxy.call(an_hour_later)
-        until(lambda: proxy.call(lambda: served._open) == 0, "no file open")
+        until(lambda: proxy.call(lambda: served._open_files) == 0, "no file open")
         assert ask(proxy, "/s/many.bin")[0] == 200

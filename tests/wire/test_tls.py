@@ -22,18 +22,18 @@ from lb.model import (
     Route,
     WorkerConfig,
 )
-from lb.net.tls import distinguished_name
-from lb.proxy.sockets.tls_contexts import quiet_names
+from lb.net.tls import format_subject_dn
+from lb.proxy.sockets.tls_contexts import suppress_sni_errors
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
     Origin,
     Proxy,
-    answering,
     read_all,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.tls_harness import (
@@ -46,11 +46,11 @@ from wire.tls_harness import (
     ask,
     connected,
     handshakes,
-    secure,
+    peer_dns_names,
     serving,
-    shown,
+    tls_endpoint,
     tls_origin,
-    trusting,
+    trusting_context,
     upstream,
 )
 
@@ -84,13 +84,13 @@ def test_request_and_response_over_tls(tmp_path: Path) -> None:
 )
 def test_sni_selects_the_certificate(name: str | None, expected: str) -> None:
     with serving() as (proxy, _), connected(proxy, name) as sock:
-        assert shown(sock) == {expected}
+        assert peer_dns_names(sock) == {expected}
         assert ask(sock)[1] == b"ok"
 
 
 @pytest.mark.parametrize("name", ["a.example", "x.wild.example", None])
 def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
-    context = trusting()
+    context = trusting_context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with serving(replace(TLS, minimum="1.3")) as (proxy, _):
         with (
@@ -106,7 +106,7 @@ def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
 
 def test_returning_client_resumes_its_session() -> None:
     with serving() as (proxy, _):
-        context = trusting()
+        context = trusting_context()
         with connected(proxy, context=context) as sock:
             ask(sock)
             session = sock.session
@@ -125,7 +125,7 @@ def test_returning_client_resumes_its_session() -> None:
 def test_no_sni_name_bypasses_a_required_client_certificate(
     name: str | None, version: ssl.TLSVersion, cert: trustme.LeafCert | None
 ) -> None:
-    context = trusting(cert)
+    context = trusting_context(cert)
     context.maximum_version = version
     with serving(REQUIRE) as (proxy, origin):
         with (
@@ -146,7 +146,10 @@ def test_rejected_client_certificate_is_logged_once(
 ) -> None:
     with serving(REQUIRE) as (proxy, _):
         for count in (1, 2):
-            with pytest.raises(ssl.SSLError), connected(proxy, context=trusting(cert)) as sock:
+            with (
+                pytest.raises(ssl.SSLError),
+                connected(proxy, context=trusting_context(cert)) as sock,
+            ):
                 ask(sock)
             until(lambda count=count: handshakes(proxy, "failed") == count, "a count")  # type: ignore[misc]
     assert caplog.text.count(f"refused a connection from 127.0.0.1: {why}") == 1
@@ -157,7 +160,7 @@ def test_client_subject_is_forwarded_and_cannot_be_spoofed(auth: str) -> None:
     forged = GET[:-2] + b"X-Client-Cert-Subject: CN=boss\r\nX_Client_Cert_Subject: CN=boss\r\n\r\n"
     with (
         serving(replace(REQUIRE, client_auth=auth)) as (proxy, origin),
-        connected(proxy, "x.wild.example", trusting(CLIENT)) as sock,
+        connected(proxy, "x.wild.example", trusting_context(CLIENT)) as sock,
     ):
         ask(sock, forged)
         (request,) = origin.requests
@@ -177,7 +180,7 @@ def test_requested_client_certificate_is_optional() -> None:
 def test_distinguished_names_follow_rfc_4514() -> None:
     subject = ((("countryName", "DE"),), (("organizationName", "#a;b "), ("commonName", "x\r\ny")))
 
-    assert distinguished_name(subject) == rb"O=\#a\;b\ +CN=x\0D\0Ay,C=DE"
+    assert format_subject_dn(subject) == rb"O=\#a\;b\ +CN=x\0D\0Ay,C=DE"
 
 
 # Handshakes that fail
@@ -229,21 +232,21 @@ def changed(proxy: Proxy, tls: ListenerTls) -> WorkerConfig:
 def test_new_certificate_applies_immediately_and_tickets_stay_valid() -> None:
     new = replace(TLS, certificates=(CertificateRef("new", ("a.example",)),))
     with serving() as (proxy, _):
-        context = trusting()
+        context = trusting_context()
         with connected(proxy, context=context) as old:
             ask(old)
             proxy.install(changed(proxy, new))
             assert ask(old)[1] == b"ok"
             session = old.session
         with connected(proxy) as sock:
-            assert "new.example" in shown(sock)
+            assert "new.example" in peer_dns_names(sock)
         with connected(proxy, context=context, session=session) as sock:
             assert sock.session_reused
 
 
 def test_requiring_client_certificates_invalidates_tickets() -> None:
     with serving() as (proxy, origin):
-        context = trusting()
+        context = trusting_context()
         with connected(proxy, context=context) as old:
             ask(old)
             session = old.session
@@ -302,7 +305,7 @@ def test_a_client_that_does_not_read_is_paused() -> None:
         connected(proxy) as sock,
     ):
         sock.sendall(GET)
-        until(lambda: proxy.clogged, "a clogged client")
+        until(lambda: proxy.is_write_blocked, "a clogged client")
         assert len(read_response(sock)[1]) == size
 
 
@@ -332,7 +335,7 @@ def test_curl_and_openssl_can_connect(tmp_path: Path) -> None:
 def client_hello(name: str) -> bytes:
     """Return a ClientHello record."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = trusting().wrap_bio(incoming, outgoing, server_hostname=name)
+    tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname=name)
     with suppress(ssl.SSLWantReadError):
         tls.do_handshake()
     return outgoing.read()
@@ -341,11 +344,11 @@ def client_hello(name: str) -> bytes:
 def test_non_ascii_sni_fails_without_a_traceback(capfd: pytest.CaptureFixture[str]) -> None:
     before = sys.unraisablehook
     try:
-        quiet_names()
+        suppress_sni_errors()
         with serving() as (proxy, _):
-            for octets in (b"\xffxample.org", b"\xc3\xa9ample.org"):
+            for wire_bytes in (b"\xffxample.org", b"\xc3\xa9ample.org"):
                 with proxy.connect() as sock:
-                    sock.sendall(client_hello("example.org").replace(b"example.org", octets))
+                    sock.sendall(client_hello("example.org").replace(b"example.org", wire_bytes))
                     assert read_all(sock)[:2] == b"\x15\x03"
             until(lambda: handshakes(proxy, "failed") == 2, "a count")
     finally:
@@ -357,7 +360,7 @@ def test_handshake_may_arrive_byte_by_byte() -> None:
     with serving() as (proxy, _), proxy.connect() as raw:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        tls = trusting().wrap_bio(incoming, outgoing, server_hostname="a.example")
+        tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname="a.example")
         answer = b""
         sent = False
         while b"\r\n\r\nok" not in answer:
@@ -393,7 +396,7 @@ def test_a_tunnel_from_tls_to_tls() -> None:
     with (
         tls_origin(echo) as origin,
         Proxy(
-            [secure(origin)],
+            [tls_endpoint(origin)],
             listener=replace(LISTENER, tls=TLS),
             upstream=upstream(),
             material=MATERIAL,
@@ -418,7 +421,7 @@ def test_a_tunnel_from_tls_to_tls() -> None:
 def test_stalled_handshakes_are_evicted_for_new_clients() -> None:
     limited = replace(LISTENER, tls=TLS, limits=ListenerLimits(connections=20))
     with (
-        Origin(answering(response(b"ok"))) as origin,
+        Origin(response_script(response(b"ok"))) as origin,
         Proxy([origin], listener=limited, material=MATERIAL) as proxy,
         ExitStack() as stack,
     ):

@@ -13,9 +13,9 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
     until,
 )
 from wire.tls_harness import (
@@ -24,7 +24,7 @@ from wire.tls_harness import (
     GET,
     MATERIAL,
     STRANGER,
-    secure,
+    tls_endpoint,
     tls_origin,
     upstream,
 )
@@ -32,8 +32,8 @@ from wire.tls_harness import (
 
 def test_tls_backend_connections_are_pooled() -> None:
     with (
-        tls_origin(answering(response())) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        tls_origin(response_script(response())) as origin,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(5):
@@ -56,15 +56,15 @@ def test_backend_that_fails_verification_gets_no_request(
     cert: trustme.LeafCert, host: str, tls: dict[str, object], words: str
 ) -> None:
     with (
-        tls_origin(answering(response()), cert) as origin,
-        Proxy([secure(origin, host)], upstream=upstream(**tls), material=MATERIAL) as proxy,
+        tls_origin(response_script(response()), cert) as origin,
+        Proxy([tls_endpoint(origin, host)], upstream=upstream(**tls), material=MATERIAL) as proxy,
     ):
         answer = proxy.talk(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
 
         assert answer.startswith(b"HTTP/1.1 502 ")
         assert words in answer.decode().lower()
         assert not origin.requests
-        kinds = proxy.reading.refresh().by("lb_backend_errors_total", "kind")
+        kinds = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
         assert kinds[("tls",)] >= 1
 
 
@@ -72,8 +72,10 @@ def test_backend_that_fails_verification_gets_no_request(
 @pytest.mark.parametrize("name", ["", "backend.example"])
 def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str) -> None:
     with (
-        tls_origin(answering(response())) as origin,
-        Proxy([secure(origin, host)], upstream=upstream(name=name), material=MATERIAL) as proxy,
+        tls_origin(response_script(response())) as origin,
+        Proxy(
+            [tls_endpoint(origin, host)], upstream=upstream(name=name), material=MATERIAL
+        ) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -83,9 +85,11 @@ def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str
 def test_post_is_retried_after_a_failed_handshake() -> None:
     post = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
     with (
-        tls_origin(answering(response()), STRANGER) as bad,
-        tls_origin(answering(response())) as good,
-        Proxy([secure(bad), secure(good)], upstream=upstream(), material=MATERIAL) as proxy,
+        tls_origin(response_script(response()), STRANGER) as bad,
+        tls_origin(response_script(response())) as good,
+        Proxy(
+            [tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL
+        ) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(4):
@@ -104,7 +108,7 @@ def test_no_fallback_to_plain_text() -> None:
 
     with (
         Origin(plain) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
     ):
         answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 502 ")
@@ -115,8 +119,10 @@ def test_no_fallback_to_plain_text() -> None:
 
 def test_verify_false_accepts_any_certificate() -> None:
     with (
-        tls_origin(answering(response()), STRANGER) as origin,
-        Proxy([secure(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL) as proxy,
+        tls_origin(response_script(response()), STRANGER) as origin,
+        Proxy(
+            [tls_endpoint(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL
+        ) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -126,9 +132,9 @@ def test_verify_false_accepts_any_certificate() -> None:
 @pytest.mark.parametrize("certificate", ["client", ""])
 def test_backend_can_require_a_client_certificate(certificate: str) -> None:
     with (
-        tls_origin(answering(response()), asks=True) as origin,
+        tls_origin(response_script(response()), asks=True) as origin,
         Proxy(
-            [secure(origin)], upstream=upstream(certificate=certificate), material=MATERIAL
+            [tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=MATERIAL
         ) as proxy,
         proxy.connect() as sock,
     ):
@@ -145,7 +151,7 @@ def test_close_delimited_body_without_close_notify_is_truncated() -> None:
 
     with (
         tls_origin(cut) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
     ):
         answer = proxy.talk(GET)
         assert b"half a bo" in answer
@@ -161,7 +167,7 @@ def test_close_delimited_body_with_close_notify_is_complete() -> None:
 
     with (
         tls_origin(end) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
     ):
         assert proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n").endswith(b"0\r\n\r\n")
 
@@ -169,8 +175,8 @@ def test_close_delimited_body_with_close_notify_is_complete() -> None:
 def test_late_session_tickets_do_not_close_an_idle_connection() -> None:
     """TLS 1.3 sends tickets after the handshake. They must not count as stray response bytes."""
     with (
-        tls_origin(answering(response())) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        tls_origin(response_script(response())) as origin,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
     ):
         # The client disconnects first, so the connection is pooled without being used.
         proxy.lose_client_while_connecting(GET)
@@ -183,8 +189,8 @@ def test_late_session_tickets_do_not_close_an_idle_connection() -> None:
 
 def test_changed_tls_settings_close_idle_connections() -> None:
     with (
-        tls_origin(answering(response())) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        tls_origin(response_script(response())) as origin,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -217,7 +223,7 @@ def test_new_connection_resumes_the_previous_session(version: ssl.TLSVersion) ->
 
     with (
         Origin(secured) as origin,
-        Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         for count in range(1, 4):
@@ -255,7 +261,7 @@ class Sites(Origin):
 
         def secured(connection: Connection, number: int) -> None:
             connection.sock = contexts[None].wrap_socket(connection.sock, server_side=True)
-            answering(response())(connection, number)
+            response_script(response())(connection, number)
 
         super().__init__(secured)
 
@@ -267,7 +273,7 @@ def asking(host: str) -> bytes:
 def test_sni_can_follow_the_request_host() -> None:
     with (
         Sites("a.example", "b.example") as origin,
-        Proxy([secure(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         for host in ("a.example", "B.example:8443", "a.example.", "b.example", "127.0.0.1"):
@@ -280,7 +286,7 @@ def test_sni_can_follow_the_request_host() -> None:
 def test_bogus_client_host_does_not_count_against_the_backend() -> None:
     with (
         Sites("a.example") as origin,
-        Proxy([secure(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         for host, status in (("a.example", b"200"), ("." * 9, b"200"), ("made-up.example", b"502")):

@@ -9,7 +9,7 @@ import pytest
 
 from lb.http.websocket import GOING_AWAY
 from lb.model import Endpoint, Route, Upstream, UpstreamTimeouts
-from lb.proxy.clients import http1 as client_http1
+from lb.proxy.clients import http1
 from wire.harness import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 
 ASK = (
@@ -251,8 +251,8 @@ def test_write_only_client_learns_that_the_tunnel_has_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The long lingering close used for responses would discard its data for 30 seconds."""
-    monkeypatch.setattr(client_http1, "LINGER_S", 1.0)
-    monkeypatch.setattr(client_http1, "LINGER_MAX_S", 1e6)
+    monkeypatch.setattr(http1, "LINGER_S", 1.0)
+    monkeypatch.setattr(http1, "LINGER_MAX_S", 1e6)
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -272,7 +272,7 @@ def test_write_only_client_learns_that_the_tunnel_has_closed(
 def test_sending_client_can_still_read_the_rest_of_a_closed_tunnel(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(client_http1, "LINGER_S", 0.1)
+    monkeypatch.setattr(http1, "LINGER_S", 0.1)
     big = bytes(50_000)
 
     def script(connection: Connection, number: int) -> None:
@@ -311,7 +311,7 @@ def test_slow_backend_gets_all_data_from_a_half_closed_client() -> None:
             nonlocal sent
             sock.sendall(piece)
             sent += len(piece)
-            return bool(proxy.call(lambda: any(each._held for each in proxy.server.clients)))
+            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.server.clients)))
 
         until(is_held, "a client that is read no further")
         sock.sendall(piece)

@@ -24,9 +24,9 @@ from wire.harness import (
     Connection,
     Origin,
     Proxy,
-    answering,
     read_response,
     response,
+    response_script,
 )
 
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
@@ -66,13 +66,13 @@ def serving(
 ) -> Iterator[Served]:
     """Run a TLS listener in front of a backend that returns `ok`."""
     with (
-        Origin(answering(response())) as origin,
+        Origin(response_script(response())) as origin,
         Proxy([origin], listener=replace(listener, tls=tls), material=MATERIAL, **more) as proxy,  # type: ignore[arg-type]
     ):
         yield Served(proxy, origin)
 
 
-def trusting(cert: trustme.LeafCert | None = None) -> ssl.SSLContext:
+def trusting_context(cert: trustme.LeafCert | None = None) -> ssl.SSLContext:
     """Return a client context that trusts the test CA, with an optional client certificate."""
     context = ssl.create_default_context(cadata=MATERIAL["ca"].decode())
     if cert is not None:
@@ -87,7 +87,7 @@ def connected(
     context: ssl.SSLContext | None = None,
     session: ssl.SSLSession | None = None,
 ) -> Iterator[ssl.SSLSocket]:
-    context = context or trusting()
+    context = context or trusting_context()
     context.check_hostname = False
     with (
         proxy.connect() as raw,
@@ -96,7 +96,7 @@ def connected(
         yield sock
 
 
-def shown(sock: ssl.SSLSocket) -> set[str]:
+def peer_dns_names(sock: ssl.SSLSocket) -> set[str]:
     """Return the DNS names in the peer's certificate."""
     der = sock.getpeercert(binary_form=True)
     assert der is not None
@@ -107,7 +107,7 @@ def shown(sock: ssl.SSLSocket) -> set[str]:
 
 
 def handshakes(proxy: Proxy, result: str) -> float:
-    by_result = proxy.reading.refresh().by("lb_tls_handshakes_total", "result")
+    by_result = proxy.reading.refresh().sum_by("lb_tls_handshakes_total", "result")
     return by_result.get((result,), 0)
 
 
@@ -139,7 +139,7 @@ def tls_origin(
     return Origin(secured)
 
 
-def secure(origin: Origin, host: str = "127.0.0.1", key: str = "") -> Endpoint:
+def tls_endpoint(origin: Origin, host: str = "127.0.0.1", key: str = "") -> Endpoint:
     address = f"https://{origin.address}"
     return Endpoint(key or address, address, host=host)
 

@@ -21,27 +21,27 @@ import aiohttp
 import orjson
 
 from lb.cluster.stores.journal import (
-    CALL_SECONDS_MAX,
+    CALL_TIMEOUT_S,
     PAGE_ENTRIES,
     SNAPSHOT_BYTES_MAX,
-    EntriesGone,
+    EntriesCompacted,
     JournalEntry,
-    Saved,
-    StoreAway,
+    StoredSnapshot,
     StoreError,
     StoreFull,
+    StoreUnavailable,
 )
-from lb.config.store import StorePlace
+from lb.config.store import StoreLocation
 
 ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.
 CHUNK_BYTES: Final = 512 << 10  # Snapshot bytes per key.
 OPERATIONS_MAX: Final = 128  # Maximum operations per transaction.
-ANSWER_BYTES_MAX: Final = 1 << 30  # Fits a page of maximum-size entries in base64.
+RESPONSE_BYTES_MAX: Final = 1 << 30  # Fits a page of maximum-size entries in base64.
 
 UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC status codes.
 CANCELLED, INVALID, INTERNAL, UNAVAILABLE = 1, 3, 13, 14
 # Transient errors. A server that is shutting down returns CANCELLED.
-PASSING = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
+TRANSIENT_CODES = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
 
 Plain = dict[str, Any]
 
@@ -52,12 +52,14 @@ class EtcdJournal:
     entry_bytes_max = ENTRY_BYTES_MAX
 
     def __init__(
-        self, place: StorePlace, password: str = "", tls: ssl.SSLContext | None = None
+        self, location: StoreLocation, password: str = "", tls: ssl.SSLContext | None = None
     ) -> None:
-        self._servers = [f"http{'s' if tls else ''}://{server}" for server in place.servers]
-        self._at = secrets.randbelow(len(place.servers))  # Spread instances across the servers.
-        self._prefix = f"{place.path}/"
-        self._user = place.user
+        self._servers = [f"http{'s' if tls else ''}://{server}" for server in location.servers]
+        self._server_index = secrets.randbelow(
+            len(location.servers)
+        )  # Spread instances across the servers.
+        self._prefix = f"{location.path}/"
+        self._user = location.user
         self._password = password
         self._token = ""
         self._tls = tls
@@ -68,7 +70,7 @@ class EtcdJournal:
             connector=aiohttp.TCPConnector(ssl=self._tls or True),
             headers={"Grpc-Metadata-Hasleader": "true"},  # Fail if the server has no leader.
         )
-        await self.newest()
+        await self.last_position()
 
     async def close(self) -> None:
         if self._session is not None:
@@ -80,19 +82,19 @@ class EtcdJournal:
         key = self._key(f"log/{name}")
         new = {"key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
         puts = [
-            {"request_put": {"key": key, "value": _text(data)}},
+            {"request_put": {"key": key, "value": _to_base64(data)}},
             {"request_put": {"key": self._key("head")}},
         ]
         # A no-op if the key exists.
         await self._call("kv/txn", {"compare": [new], "success": puts})
 
-    async def newest(self) -> int:
+    async def last_position(self) -> int:
         kvs = await self._range(key=self._key("head"))
         return int(kvs[0]["mod_revision"]) if kvs else 0
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         while True:
-            page, revision = await self._page(start)
+            page, revision = await self._read_page(start)
             if page:
                 yield page
                 start = page[-1].position
@@ -105,33 +107,37 @@ class EtcdJournal:
                     yield page
                     start = page[-1].position
 
-    async def _page(self, start: int) -> tuple[Sequence[JournalEntry], int]:
+    async def _read_page(self, start: int) -> tuple[Sequence[JournalEntry], int]:
         """Return a page of entries from position `start`, and the etcd revision of the read."""
-        wanted = {
-            **self._all_entries(),
+        request = {
+            **self._entries_key_range(),
             "min_mod_revision": str(start),
             "sort_target": "MOD",
             "sort_order": "ASCEND",
             "limit": str(PAGE_ENTRIES),
         }
-        answer = await self._call("kv/range", wanted)
-        page = [_entry(kv) for kv in answer.get("kvs", ())]
+        response = await self._call("kv/range", request)
+        page = [_decode_entry(kv) for kv in response.get("kvs", ())]
         if start and (not page or page[0].position != start):
-            raise EntriesGone
-        return page, int(answer["header"]["revision"])
+            raise EntriesCompacted
+        return page, int(response["header"]["revision"])
 
     async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         """Yield entries from revision `start` on. Return when a new range read is needed."""
-        wanted = {**self._all_entries(), "start_revision": str(start), "filters": ["NODELETE"]}
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_SECONDS_MAX)
-        body = {"create_request": wanted}
+        request = {
+            **self._entries_key_range(),
+            "start_revision": str(start),
+            "filters": ["NODELETE"],
+        }
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_TIMEOUT_S)
+        body = {"create_request": request}
         try:
             async with self._post("watch", body, timeout) as response:
                 rest = bytearray()
                 async for data in response.content.iter_any():
                     rest += data
                     if b"\n" not in data:
-                        if len(rest) > ANSWER_BYTES_MAX:
+                        if len(rest) > RESPONSE_BYTES_MAX:
                             return
                         continue
                     *lines, last = bytes(rest).split(b"\n")
@@ -141,42 +147,44 @@ class EtcdJournal:
                         result = orjson.loads(line).get("result")
                         if result is None or result.get("canceled"):
                             return
-                        page += [_entry(event["kv"]) for event in result.get("events", ())]
+                        page += [_decode_entry(event["kv"]) for event in result.get("events", ())]
                     if page:
                         yield page
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
-            self._go_on()
+            self._rotate_server()
 
     async def trim(self, position: int) -> None:
         kvs = await self._range(
-            **self._all_entries(),
+            **self._entries_key_range(),
             max_mod_revision=str(position - 1),
             sort_target="MOD",
             sort_order="ASCEND",
             keys_only=True,
         )
         for at in range(0, len(kvs), OPERATIONS_MAX):
-            several = kvs[at : at + OPERATIONS_MAX]
-            gone = [{"request_delete_range": {"key": kv["key"]}} for kv in several]
-            await self._call("kv/txn", {"success": gone})
+            batch = kvs[at : at + OPERATIONS_MAX]
+            deletes = [{"request_delete_range": {"key": kv["key"]}} for kv in batch]
+            await self._call("kv/txn", {"success": deletes})
 
     # --- Snapshots ----------------------------------------------------------------------------
 
-    async def snapshot(self) -> Saved | None:
+    async def snapshot(self) -> StoredSnapshot | None:
         seen = ""
         while kvs := await self._range(key=self._key("snapshot")):
-            said, parts = orjson.loads(b64decode(kvs[0]["value"])), []
-            for number in range(said["chunks"]):
-                chunk = await self._range(key=self._chunk(said["name"], number))
+            manifest, parts = orjson.loads(b64decode(kvs[0]["value"])), []
+            for number in range(manifest["chunks"]):
+                chunk = await self._range(key=self._chunk_key(manifest["name"], number))
                 parts += [b64decode(kv["value"]) for kv in chunk]
-            if len(parts) == said["chunks"]:
-                return Saved(said["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
-            if said["name"] == seen:  # A different name means that the snapshot was replaced.
+            if len(parts) == manifest["chunks"]:
+                return StoredSnapshot(
+                    manifest["position"], b"".join(parts), int(kvs[0]["mod_revision"])
+                )
+            if manifest["name"] == seen:  # A different name means that the snapshot was replaced.
                 raise StoreError(
                     "parts of the cluster state snapshot in etcd are missing",
                     "restore etcd from a backup",
                 )
-            seen = said["name"]
+            seen = manifest["name"]
         return None
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
@@ -186,114 +194,122 @@ class EtcdJournal:
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
-            await self._call("kv/put", {"key": self._chunk(name, number), "value": _text(chunk)})
-        said = orjson.dumps({"position": position, "name": name, "chunks": len(chunks)})
+            await self._call(
+                "kv/put", {"key": self._chunk_key(name, number), "value": _to_base64(chunk)}
+            )
+        manifest = orjson.dumps({"position": position, "name": name, "chunks": len(chunks)})
         key = self._key("snapshot")
         same = {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": str(replaces)}
-        put = {"request_put": {"key": key, "value": _text(said)}}
-        look = {"request_range": {"key": key}}
-        done = await self._call("kv/txn", {"compare": [same], "success": [put], "failure": [look]})
-        is_ours = bool(done.get("succeeded"))
-        if not is_ours:  # An earlier attempt may have succeeded without a response.
-            there = done["responses"][0]["response_range"].get("kvs", ())
-            is_ours = any(each["value"] == _text(said) for each in there)
-        first = (
-            "" if is_ours else name
-        )  # Delete older chunks on success, or the new ones on failure.
+        put = {"request_put": {"key": key, "value": _to_base64(manifest)}}
+        get = {"request_range": {"key": key}}
+        done = await self._call("kv/txn", {"compare": [same], "success": [put], "failure": [get]})
+        saved = bool(done.get("succeeded"))
+        if not saved:  # An earlier attempt may have succeeded without a response.
+            stored = done["responses"][0]["response_range"].get("kvs", ())
+            saved = any(each["value"] == _to_base64(manifest) for each in stored)
+        first = "" if saved else name  # Delete older chunks on success, or the new ones on failure.
         await self._call(
             "kv/deleterange",
             {
                 "key": self._key(f"snapshots/{first}"),
-                "range_end": self._key(f"snapshots/{name}{'' if is_ours else '0'}"),
+                "range_end": self._key(f"snapshots/{name}{'' if saved else '0'}"),
             },
         )
-        return is_ours
+        return saved
 
     # --- Calls --------------------------------------------------------------------------------
 
     def _key(self, name: str) -> str:
-        return _text(f"{self._prefix}{name}".encode())
+        return _to_base64(f"{self._prefix}{name}".encode())
 
-    def _all_entries(self) -> Plain:
+    def _entries_key_range(self) -> Plain:
         """Return the key range of everything under `log/`. "0" follows "/" in ASCII."""
         return {"key": self._key("log/"), "range_end": self._key("log0")}
 
-    def _chunk(self, name: str, number: int) -> str:
+    def _chunk_key(self, name: str, number: int) -> str:
         return self._key(f"snapshots/{name}/{number:08}")
 
-    async def _range(self, **wanted: Any) -> list[Plain]:
-        return list((await self._call("kv/range", wanted)).get("kvs", ()))
+    async def _range(self, **request: Any) -> list[Plain]:
+        return list((await self._call("kv/range", request)).get("kvs", ()))
 
     async def _call(self, path: str, body: Plain) -> Plain:
-        """Send a request, failing over between servers. Raise StoreAway if all are unavailable."""
-        perhaps, why = False, ""
+        """
+        Send a request, failing over between servers. Raise StoreUnavailable if all are unavailable.
+        """
+        maybe_applied, reason = False, ""
         for _ in self._servers:
             try:
-                return await self._call_one(path, body)
-            except StoreAway as error:
-                perhaps, why = perhaps or error.perhaps, error.message
-                self._go_on()
+                return await self._call_current_server(path, body)
+            except StoreUnavailable as error:
+                maybe_applied, reason = maybe_applied or error.maybe_applied, error.message
+                self._rotate_server()
             except StoreError as error:
-                if perhaps:  # This server rejected it, but an earlier one may have applied it.
-                    raise StoreAway(error.message, error.hint) from None
+                if (
+                    maybe_applied
+                ):  # This server rejected it, but an earlier one may have applied it.
+                    raise StoreUnavailable(error.message, error.hint) from None
                 raise
-        raise StoreAway(
-            why, "check that etcd is running, has a leader, and is reachable", perhaps=perhaps
+        raise StoreUnavailable(
+            reason,
+            "check that etcd is running, has a leader, and is reachable",
+            maybe_applied=maybe_applied,
         )
 
-    async def _call_one(self, path: str, body: Plain) -> Plain:
-        for again in (True, False):
+    async def _call_current_server(self, path: str, body: Plain) -> Plain:
+        for can_retry in (True, False):
             if self._user and not self._token:
-                await self._log_in()
-            status, answer = await self._ask(path, body)
+                await self._authenticate()
+            status, response = await self._send_request(path, body)
             if status == 200:
-                return answer
-            said = str(answer.get("error") or answer.get("message") or f"HTTP {status}")
-            code = answer.get("code", UNAVAILABLE)
-            is_old = code == UNAUTHENTICATED or "auth store is old" in said
-            if not (self._user and is_old and again):
-                raise self._error(code, said)
+                return response
+            message = str(response.get("error") or response.get("message") or f"HTTP {status}")
+            code = response.get("code", UNAVAILABLE)
+            token_expired = code == UNAUTHENTICATED or "auth store is old" in message
+            if not (self._user and token_expired and can_retry):
+                raise self._to_store_error(code, message)
             self._token = ""
         raise AssertionError("internal error: a retried etcd request ended without a result")
 
-    async def _log_in(self) -> None:
-        asked = {"name": self._user, "password": self._password}
-        status, answer = await self._ask("auth/authenticate", asked)
+    async def _authenticate(self) -> None:
+        credentials = {"name": self._user, "password": self._password}
+        status, response = await self._send_request("auth/authenticate", credentials)
         if status != 200:
-            said = str(answer.get("error") or f"HTTP {status}")
-            raise self._error(answer.get("code", UNAVAILABLE), said)
-        self._token = answer["token"]
+            message = str(response.get("error") or f"HTTP {status}")
+            raise self._to_store_error(response.get("code", UNAVAILABLE), message)
+        self._token = response["token"]
 
-    def _error(self, code: int, said: str) -> StoreError:
+    def _to_store_error(self, code: int, message: str) -> StoreError:
         """Convert a gRPC status code and message to a StoreError."""
-        at = self._servers[self._at]
-        if code == EXHAUSTED and "space" in said:
+        at = self._servers[self._server_index]
+        if code == EXHAUSTED and "space" in message:
             return StoreFull(
-                f"etcd is full: {said}",
+                f"etcd is full: {message}",
                 "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
                 "see docs/how-to/external-stores.md for the commands",
             )
-        if code in PASSING or code == EXHAUSTED:
-            return StoreAway(f"{at}: {said}", perhaps=code in PASSING)
+        if code in TRANSIENT_CODES or code == EXHAUSTED:
+            return StoreUnavailable(f"{at}: {message}", maybe_applied=code in TRANSIENT_CODES)
         if code in (INVALID, DENIED, UNAUTHENTICATED):
             return StoreError(
-                f"{at} denied access: {said}",
+                f"{at} denied access: {message}",
                 "check cluster.store and cluster.store_password, and that the user may write "
                 f"{self._prefix}*",
             )
-        return StoreError(f"{at}: {said}", "see docs/how-to/external-stores.md")
+        return StoreError(f"{at}: {message}", "see docs/how-to/external-stores.md")
 
-    async def _ask(self, path: str, body: Plain) -> tuple[int, Plain]:
-        timeout = aiohttp.ClientTimeout(total=CALL_SECONDS_MAX)
-        at = self._servers[self._at]
+    async def _send_request(self, path: str, body: Plain) -> tuple[int, Plain]:
+        timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)
+        at = self._servers[self._server_index]
         try:
             async with self._post(path, body, timeout) as response:
                 data = await response.read()
                 return response.status, orjson.loads(data)
         except aiohttp.ClientConnectorError as error:
-            raise StoreAway(f"cannot reach {at}: {error.os_error}", perhaps=False) from None
+            raise StoreUnavailable(
+                f"cannot reach {at}: {error.os_error}", maybe_applied=False
+            ) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise StoreAway(
+            raise StoreUnavailable(
                 f"{at} is not responding: {str(error) or type(error).__name__}"
             ) from None
 
@@ -302,18 +318,18 @@ class EtcdJournal:
     ) -> aiohttp.client._RequestContextManager:
         assert self._session is not None, "internal error: the etcd connection is not open"
         headers = {"Authorization": self._token} if self._token else {}
-        url = f"{self._servers[self._at]}/v3/{path}"
+        url = f"{self._servers[self._server_index]}/v3/{path}"
         data = BytesIO(orjson.dumps(body))  # aiohttp warns about large bodies passed as bytes.
         return self._session.post(url, data=data, timeout=timeout, headers=headers)
 
-    def _go_on(self) -> None:
+    def _rotate_server(self) -> None:
         """Switch to the next server."""
-        self._at = (self._at + 1) % len(self._servers)
+        self._server_index = (self._server_index + 1) % len(self._servers)
 
 
-def _text(data: bytes) -> str:
+def _to_base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-def _entry(kv: Plain) -> JournalEntry:
+def _decode_entry(kv: Plain) -> JournalEntry:
     return JournalEntry(int(kv["mod_revision"]), b64decode(kv.get("value", "")))

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from lb.errors import ExitCode, OperatorError
 
-CALL_SECONDS_MAX = 2.0  # Timeout of one request, before another server is tried.
+CALL_TIMEOUT_S = 2.0  # Timeout of one request, before another server is tried.
 PAGE_ENTRIES = 500  # Maximum entries read and applied in one page.
 SNAPSHOT_BYTES_MAX = 256 << 20
 
@@ -24,19 +24,21 @@ class StoreError(OperatorError):
     exit_status = ExitCode.REFUSED
 
 
-class StoreAway(StoreError):  # noqa: N818  # Named like `NoQuorum`.
-    """The store gave no conclusive response. If `perhaps` is set, a write may have succeeded."""
+class StoreUnavailable(StoreError):  # noqa: N818  # Named like `NoQuorum`.
+    """
+    The store gave no conclusive response. If `maybe_applied` is set, a write may have succeeded.
+    """
 
-    def __init__(self, message: str, hint: str = "", *, perhaps: bool = True) -> None:
+    def __init__(self, message: str, hint: str = "", *, maybe_applied: bool = True) -> None:
         super().__init__(message, hint)
-        self.perhaps = perhaps
+        self.maybe_applied = maybe_applied
 
 
 class StoreFull(StoreError):  # noqa: N818
     """The store is out of space. Nothing was written."""
 
 
-class EntriesGone(Exception):  # noqa: N818  # Control flow rather than an error.
+class EntriesCompacted(Exception):  # noqa: N818  # Control flow rather than an error.
     """The requested entries were compacted or never existed. Continue from the snapshot."""
 
 
@@ -49,7 +51,7 @@ class JournalEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class StoredSnapshot:
     """A stored snapshot of the entries up to `position`. Pass `version` to `Journal.save`."""
 
     position: int
@@ -81,15 +83,15 @@ class Journal(Protocol):
         Yield pages of entries indefinitely, beginning with the one at `start` (0 for all).
 
         Raises:
-            EntriesGone: The entry at `start`, or a later one, is missing.
+            EntriesCompacted: The entry at `start`, or a later one, is missing.
         """
         ...
 
-    async def newest(self) -> int:
+    async def last_position(self) -> int:
         """Return the last position as of this call or later, or 0 if there are no entries."""
         ...
 
-    async def snapshot(self) -> Saved | None:
+    async def snapshot(self) -> StoredSnapshot | None:
         """Return the latest snapshot, or None if none was ever saved."""
         ...
 

@@ -27,22 +27,22 @@ from redis.exceptions import (
 )
 
 from lb.cluster.stores.journal import (
-    CALL_SECONDS_MAX,
+    CALL_TIMEOUT_S,
     PAGE_ENTRIES,
-    EntriesGone,
+    EntriesCompacted,
     JournalEntry,
-    Saved,
-    StoreAway,
+    StoredSnapshot,
     StoreError,
     StoreFull,
+    StoreUnavailable,
 )
-from lb.config.store import StorePlace, StoreTls
+from lb.config.store import StoreLocation, StoreTls
 
 ENTRY_BYTES_MAX: Final = 4 << 20
 WAIT_MS: Final = 1_000  # How long one XREAD blocks for the next entry.
-VERSION_LEAST: Final = 7  # The first version that can number stream entries without its clock.
+VERSION_MIN: Final = 7  # The first version that can number stream entries without its clock.
 
-SAVE: Final = """
+SAVE_SCRIPT: Final = """
 if (redis.call('HGET', KEYS[1], 'version') or '0') ~= ARGV[1] then return 0 end
 redis.call('HSET', KEYS[1], 'version', ARGV[1] + 1, 'position', ARGV[2], 'data', ARGV[3])
 return 1
@@ -54,8 +54,8 @@ class RedisJournal:
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
-    def __init__(self, place: StorePlace, password: str, tls: StoreTls | None) -> None:
-        [self._server] = place.servers
+    def __init__(self, location: StoreLocation, password: str, tls: StoreTls | None) -> None:
+        [self._server] = location.servers
         host, port = self._server.rsplit(":", 1)
         secure: dict[str, Any] = {}
         if tls is not None:
@@ -65,20 +65,22 @@ class RedisJournal:
         self._redis: Any = Redis(
             host=host.strip("[]"),
             port=int(port),
-            username=place.user or None,
+            username=location.user or None,
             password=password or None,
-            socket_connect_timeout=CALL_SECONDS_MAX,
+            socket_connect_timeout=CALL_TIMEOUT_S,
             protocol=2,
             # By default, redis-py resends an unacknowledged write up to ten times.
             retry=Retry(NoBackoff(), 0),
             **secure,
         )
-        self._log = f"{place.path}/log"
-        self._snapshot = f"{place.path}/snapshot"
-        self._is_sound = False  # The settings were checked since the last connection failure.
+        self._log = f"{location.path}/log"
+        self._snapshot = f"{location.path}/snapshot"
+        self._settings_checked = (
+            False  # The settings were checked since the last connection failure.
+        )
 
     async def open(self) -> None:
-        await self.newest()
+        await self.last_position()
 
     async def close(self) -> None:
         await self._redis.aclose()
@@ -86,91 +88,97 @@ class RedisJournal:
     async def append(self, name: str, data: bytes) -> None:
         await self._call(self._redis.execute_command("XADD", self._log, "0-*", "d", data))
 
-    async def newest(self) -> int:
+    async def last_position(self) -> int:
         found = await self._call(self._redis.xrevrange(self._log, count=1))
-        return _number(found[0][0]) if found else 0
+        return _parse_position(found[0][0]) if found else 0
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         if start:
-            first = await self._read(start, 1)
+            first = await self._read_entries(start, 1)
             if not first or first[0].position != start:
-                raise EntriesGone
+                raise EntriesCompacted
             yield first
         while True:
-            page = await self._read(start + 1, PAGE_ENTRIES) or await self._wait(start)
+            page = await self._read_entries(
+                start + 1, PAGE_ENTRIES
+            ) or await self._wait_for_entries(start)
             if page and page[0].position != start + 1:
-                raise EntriesGone
+                raise EntriesCompacted
             if page:
                 yield page
                 start = page[-1].position
 
-    async def _read(self, start: int, many: int) -> list[JournalEntry]:
-        found = await self._call(self._redis.xrange(self._log, f"0-{start}", count=many))
-        return [JournalEntry(_number(id_), fields[b"d"]) for id_, fields in found]
+    async def _read_entries(self, start: int, count: int) -> list[JournalEntry]:
+        found = await self._call(self._redis.xrange(self._log, f"0-{start}", count=count))
+        return [JournalEntry(_parse_position(id_), fields[b"d"]) for id_, fields in found]
 
-    async def _wait(self, after: int) -> list[JournalEntry]:
+    async def _wait_for_entries(self, after: int) -> list[JournalEntry]:
         """Return the entries after position `after`, waiting up to `WAIT_MS` for one."""
-        wanted = self._redis.xread({self._log: f"0-{after}"}, PAGE_ENTRIES, WAIT_MS)
-        found = await self._call(wanted, WAIT_MS / 1000)
+        request = self._redis.xread({self._log: f"0-{after}"}, PAGE_ENTRIES, WAIT_MS)
+        found = await self._call(request, WAIT_MS / 1000)
         return [
-            JournalEntry(_number(id_), fields[b"d"]) for _, some in found for id_, fields in some
+            JournalEntry(_parse_position(id_), fields[b"d"])
+            for _, entries in found
+            for id_, fields in entries
         ]
 
     async def trim(self, position: int) -> None:
         await self._call(self._redis.xtrim(self._log, minid=f"0-{position}", approximate=False))
 
-    async def snapshot(self) -> Saved | None:
-        said = await self._call(self._redis.hgetall(self._snapshot))
-        if not said:
+    async def snapshot(self) -> StoredSnapshot | None:
+        fields = await self._call(self._redis.hgetall(self._snapshot))
+        if not fields:
             return None
-        return Saved(int(said[b"position"]), said[b"data"], int(said[b"version"]))
+        return StoredSnapshot(int(fields[b"position"]), fields[b"data"], int(fields[b"version"]))
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         return bool(
-            await self._call(self._redis.eval(SAVE, 1, self._snapshot, replaces, position, data))
+            await self._call(
+                self._redis.eval(SAVE_SCRIPT, 1, self._snapshot, replaces, position, data)
+            )
         )
 
     # --- Calls --------------------------------------------------------------------------------
 
-    async def _call(self, asked: Awaitable[Any], longer: float = 0.0) -> Any:
+    async def _call(self, request: Awaitable[Any], extra_s: float = 0.0) -> Any:
         try:
-            async with asyncio.timeout(CALL_SECONDS_MAX + longer):
-                if not self._is_sound:
-                    await self._require_sound()
-                return await asked
+            async with asyncio.timeout(CALL_TIMEOUT_S + extra_s):
+                if not self._settings_checked:
+                    await self._require_durable_settings()
+                return await request
         except (RedisError, OSError) as error:
-            raise self._error(error) from None
+            raise self._to_store_error(error) from None
         finally:
-            if asyncio.iscoroutine(asked):
-                asked.close()  # Avoids a warning if it was never awaited.
+            if asyncio.iscoroutine(request):
+                request.close()  # Avoids a warning if it was never awaited.
 
-    def _error(self, error: Exception) -> StoreError:
-        said = f"{self._server}: {str(error) or type(error).__name__}"
+    def _to_store_error(self, error: Exception) -> StoreError:
+        message = f"{self._server}: {str(error) or type(error).__name__}"
         match error:
             case OutOfMemoryError():
                 return StoreFull(f"Redis is full: {error}", "raise maxmemory in the Redis config")
             case AuthenticationError() | NoPermissionError():
-                return StoreError(said, "check cluster.store and cluster.store_password")
+                return StoreError(message, "check cluster.store and cluster.store_password")
             case BusyLoadingError():
-                return StoreAway(said, perhaps=False)
+                return StoreUnavailable(message, maybe_applied=False)
             case ConnectionError() | TimeoutError() | OSError():
-                self._is_sound = False  # The server may return with different settings.
-                return StoreAway(said, "check that Redis is running and reachable")
+                self._settings_checked = False  # The server may return with different settings.
+                return StoreUnavailable(message, "check that Redis is running and reachable")
             case ResponseError() if "MISCONF" in str(error):
                 return StoreFull(
                     f"Redis cannot write to its disk: {error}", "check the store's log"
                 )
             case _:
-                return StoreError(said, "see docs/how-to/external-stores.md")
+                return StoreError(message, "see docs/how-to/external-stores.md")
 
-    async def _require_sound(self) -> None:
+    async def _require_durable_settings(self) -> None:
         """Raise StoreError if the server could lose acknowledged writes."""
         info = await self._redis.info()
         always = await self._redis.config_get("appendfsync")
-        wrong = [
-            what
-            for what, is_so in (
-                (f"it is version {info['redis_version']}", _major(info) < VERSION_LEAST),
+        problems = [
+            problem
+            for problem, applies in (
+                (f"it is version {info['redis_version']}", _major_version(info) < VERSION_MIN),
                 ("it is a replica", info["role"] != "master"),
                 ("it has replicas, which may take over", info["connected_slaves"] > 0),
                 ("Redis Cluster mode is enabled", info.get("cluster_enabled", 0) > 0),
@@ -178,20 +186,20 @@ class RedisJournal:
                 ("appendfsync is not always", always.get("appendfsync") != "always"),
                 ("maxmemory-policy is not noeviction", info["maxmemory_policy"] != "noeviction"),
             )
-            if is_so
+            if applies
         ]
-        if wrong:
+        if problems:
             raise StoreError(
-                f"{self._server} could lose acknowledged writes: {', '.join(wrong)}",
-                f"use a single server of Redis {VERSION_LEAST} or newer, with appendonly yes, "
+                f"{self._server} could lose acknowledged writes: {', '.join(problems)}",
+                f"use a single server of Redis {VERSION_MIN} or newer, with appendonly yes, "
                 "appendfsync always and maxmemory-policy noeviction",
             )
-        self._is_sound = True
+        self._settings_checked = True
 
 
-def _number(id_: bytes) -> int:
+def _parse_position(id_: bytes) -> int:
     return int(id_.partition(b"-")[2])
 
 
-def _major(info: dict[str, Any]) -> int:
+def _major_version(info: dict[str, Any]) -> int:
     return int(str(info["redis_version"]).partition(".")[0])

@@ -29,26 +29,26 @@ from kazoo.retry import KazooRetry
 from kazoo.security import make_digest_acl
 
 from lb.cluster.stores.journal import (
-    CALL_SECONDS_MAX,
-    EntriesGone,
+    CALL_TIMEOUT_S,
+    EntriesCompacted,
     JournalEntry,
-    Saved,
-    StoreAway,
+    StoredSnapshot,
     StoreError,
+    StoreUnavailable,
 )
-from lb.config.store import StorePlace, StoreTls
+from lb.config.store import StoreLocation, StoreTls
 
 ENTRY_BYTES_MAX: Final = 1_000_000  # ZooKeeper closes the connection on requests over 1 MiB.
 CHUNK_BYTES: Final = 512 << 10
-SESSION_SECONDS: Final = 10.0
-READ_AT_ONCE: Final = 64
-TRIMMED_AT_ONCE: Final = 500
-WAIT_SECONDS: Final = 1.0  # How long to wait for a watch event before checking again.
-LOOK_SECONDS: Final = 0.05  # Polling interval while waiting for a reconnect.
-NUMBERS: Final = 1 << 32
+SESSION_TIMEOUT_S: Final = 10.0
+READ_BATCH: Final = 64
+TRIM_BATCH: Final = 500
+WATCH_TIMEOUT_S: Final = 1.0  # How long to wait for a watch event before checking again.
+RECONNECT_POLL_S: Final = 0.05  # Polling interval while waiting for a reconnect.
+EPOCH_SIZE: Final = 1 << 32
 EPOCH_ENTRIES: Final = 1 << 30  # A snapshot beyond this many entries starts a new epoch.
 
-AWAY = (
+UNAVAILABLE_ERRORS = (
     zk.ConnectionClosedError,
     zk.ConnectionLoss,
     zk.OperationTimeoutError,
@@ -63,34 +63,36 @@ class ZooKeeperJournal:
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
-    def __init__(self, place: StorePlace, password: str, tls: StoreTls | None) -> None:
+    def __init__(self, location: StoreLocation, password: str, tls: StoreTls | None) -> None:
         files = {"ca": tls.ca, "certfile": tls.cert, "keyfile": tls.key} if tls else {}
         self._client = KazooClient(
-            ",".join(place.servers),
-            timeout=SESSION_SECONDS,
-            connection_retry=_patience(),
-            auth_data=[("digest", f"{place.user}:{password}")] if place.user else None,
-            default_acl=[make_digest_acl(place.user, password, all=True)] if place.user else None,
+            ",".join(location.servers),
+            timeout=SESSION_TIMEOUT_S,
+            connection_retry=_retry_forever_policy(),
+            auth_data=[("digest", f"{location.user}:{password}")] if location.user else None,
+            default_acl=[make_digest_acl(location.user, password, all=True)]
+            if location.user
+            else None,
             use_ssl=tls is not None,
-            logger=_quiet(),
+            logger=_silent_logger(),
             **{key: name or None for key, name in files.items()},
         )
-        self._servers = ", ".join(place.servers)
-        self._root = f"/{place.path}"
+        self._servers = ", ".join(location.servers)
+        self._root = f"/{location.path}"
         self._epoch = 0
-        self._there = asyncio.Event()  # Set when the watch from `_wait_for` fires.
+        self._watch_fired = asyncio.Event()  # Set when the watch from `_wait_for_znode` fires.
 
     async def open(self) -> None:
         self._loop = asyncio.get_running_loop()
-        there = self._client.start_async()
-        if not await asyncio.to_thread(there.wait, CALL_SECONDS_MAX):
-            raise self._unreachable()
+        connected = self._client.start_async()
+        if not await asyncio.to_thread(connected.wait, CALL_TIMEOUT_S):
+            raise self._unreachable_error()
         for name in ("log-0", "snapshots"):
             with suppress(zk.NodeExistsError):
                 await self._call("create", f"{self._root}/{name}", makepath=True)
         with suppress(zk.NodeExistsError):
             await self._call("create", f"{self._root}/epoch")
-        self._epoch = await self._newest_epoch()
+        self._epoch = await self._latest_epoch()
 
     async def close(self) -> None:
         """Close the session in a daemon thread, so an unresponsive server cannot block exit."""
@@ -105,7 +107,7 @@ class ZooKeeperJournal:
 
         threading.Thread(target=end, name="zookeeper-goodbye", daemon=True).start()
         with suppress(TimeoutError):
-            async with asyncio.timeout(CALL_SECONDS_MAX):
+            async with asyncio.timeout(CALL_TIMEOUT_S):
                 await ended.wait()
 
     # --- Entries ------------------------------------------------------------------------------
@@ -113,158 +115,166 @@ class ZooKeeperJournal:
     async def append(self, name: str, data: bytes) -> None:
         while True:
             epoch = self._epoch
-            transaction = (await self._connected()).transaction()
+            transaction = (await self._wait_connected()).transaction()
             transaction.check(f"{self._root}/epoch", epoch)
-            transaction.create(f"{self._log(epoch)}/e-", data, sequence=True)
-            results = await self._wait(transaction.commit_async())
+            transaction.create(f"{self._epoch_path(epoch)}/e-", data, sequence=True)
+            results = await self._await_result(transaction.commit_async())
             if not isinstance(results[0], Exception):
                 return
             if not isinstance(results[0], zk.BadVersionError):
-                raise self._error(_cause(results))
-            self._epoch = await self._newest_epoch()
+                raise self._to_store_error(_transaction_error(results))
+            self._epoch = await self._latest_epoch()
 
-    async def newest(self) -> int:
+    async def last_position(self) -> int:
         await self._call("sync", self._root)
-        epoch = await self._newest_epoch()
-        count = await self._count(epoch)
+        epoch = await self._latest_epoch()
+        count = await self._count_entries(epoch)
         if not count and epoch:
             epoch -= 1
-            count = await self._count(epoch)
-        return epoch * NUMBERS + count if count else 0
+            count = await self._count_entries(epoch)
+        return epoch * EPOCH_SIZE + count if count else 0
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         # Positions start at 1, so `number` is the next entry's.
-        epoch, number = divmod(start, NUMBERS)
+        epoch, number = divmod(start, EPOCH_SIZE)
         if start:
-            yield await self._read(epoch, number - 1, 1)
+            yield await self._read_entries(epoch, number - 1, 1)
         while True:
-            newest = await self._newest_epoch()
-            count = await self._count(epoch)
+            newest = await self._latest_epoch()
+            count = await self._count_entries(epoch)
             if number < count:
-                page = await self._read(epoch, number, min(count - number, READ_AT_ONCE))
+                page = await self._read_entries(epoch, number, min(count - number, READ_BATCH))
                 yield page
                 number += len(page)
             elif epoch < newest:
                 epoch, number = epoch + 1, 0
             else:
-                await self._wait_for(self._node(epoch, number))
+                await self._wait_for_znode(self._entry_path(epoch, number))
 
-    async def _read(self, epoch: int, first: int, many: int) -> list[JournalEntry]:
-        numbers = range(first, first + many)
-        client = await self._connected()
-        asked = [client.get_async(self._node(epoch, number)) for number in numbers]
+    async def _read_entries(self, epoch: int, first: int, count: int) -> list[JournalEntry]:
+        numbers = range(first, first + count)
+        client = await self._wait_connected()
+        requests = [client.get_async(self._entry_path(epoch, number)) for number in numbers]
         try:
-            found = [await self._wait(each) for each in asked]
+            found = [await self._await_result(each) for each in requests]
         except zk.NoNodeError:
-            raise EntriesGone from None
-        places = (epoch * NUMBERS + number + 1 for number in numbers)
-        return [JournalEntry(place, data) for place, (data, _) in zip(places, found, strict=True)]
+            raise EntriesCompacted from None
+        positions = (epoch * EPOCH_SIZE + number + 1 for number in numbers)
+        return [
+            JournalEntry(position, data)
+            for position, (data, _) in zip(positions, found, strict=True)
+        ]
 
-    async def _wait_for(self, node: str) -> None:
-        """Wait until the znode exists, for at most `WAIT_SECONDS`."""
-        self._there.clear()
+    async def _wait_for_znode(self, node: str) -> None:
+        """Wait until the znode exists, for at most `WATCH_TIMEOUT_S`."""
+        self._watch_fired.clear()
         # Always pass the same callback, or kazoo would accumulate one per call.
-        if await self._call("exists", node, self._tell) is None:
+        if await self._call("exists", node, self._on_watch_event) is None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(WAIT_SECONDS):
-                    await self._there.wait()
+                async with asyncio.timeout(WATCH_TIMEOUT_S):
+                    await self._watch_fired.wait()
 
-    def _tell(self, _: object) -> None:
+    def _on_watch_event(self, _: object) -> None:
         with suppress(RuntimeError):  # The event loop has closed.
-            self._loop.call_soon_threadsafe(self._there.set)
+            self._loop.call_soon_threadsafe(self._watch_fired.set)
 
     async def trim(self, position: int) -> None:
-        epoch, number = divmod(position, NUMBERS)
+        epoch, number = divmod(position, EPOCH_SIZE)
         for old in range(max(0, epoch - 1), epoch + 1):
-            names = sorted(await self._call("get_children", self._log(old)))
-            gone = [name for name in names if old < epoch or int(name[2:]) < number - 1]
-            for at in range(0, len(gone), TRIMMED_AT_ONCE):
-                transaction = (await self._connected()).transaction()
-                for name in gone[at : at + TRIMMED_AT_ONCE]:
-                    transaction.delete(f"{self._log(old)}/{name}")
-                await self._wait(transaction.commit_async())
+            names = sorted(await self._call("get_children", self._epoch_path(old)))
+            obsolete = [name for name in names if old < epoch or int(name[2:]) < number - 1]
+            for at in range(0, len(obsolete), TRIM_BATCH):
+                transaction = (await self._wait_connected()).transaction()
+                for name in obsolete[at : at + TRIM_BATCH]:
+                    transaction.delete(f"{self._epoch_path(old)}/{name}")
+                await self._await_result(transaction.commit_async())
 
-    def _log(self, epoch: int) -> str:
+    def _epoch_path(self, epoch: int) -> str:
         return f"{self._root}/log-{epoch}"
 
-    def _node(self, epoch: int, number: int) -> str:
-        return f"{self._log(epoch)}/e-{number:010}"
+    def _entry_path(self, epoch: int, number: int) -> str:
+        return f"{self._epoch_path(epoch)}/e-{number:010}"
 
-    async def _newest_epoch(self) -> int:
+    async def _latest_epoch(self) -> int:
         stat = await self._call("exists", f"{self._root}/epoch")
         return int(stat.version) if stat else 0
 
-    async def _count(self, epoch: int) -> int:
+    async def _count_entries(self, epoch: int) -> int:
         """Return the number of entries ever created in an epoch, including deleted ones."""
-        stat = await self._call("exists", self._log(epoch))
+        stat = await self._call("exists", self._epoch_path(epoch))
         return (stat.cversion + stat.numChildren) // 2 if stat else 0
 
     # --- Snapshots ----------------------------------------------------------------------------
 
-    async def snapshot(self) -> Saved | None:
+    async def snapshot(self) -> StoredSnapshot | None:
         while True:
             await self._call("sync", self._root)
             try:
                 text, stat = await self._call("get", f"{self._root}/snapshot")
-                said = json.loads(text)
-                names = [self._chunk(said["name"], number) for number in range(said["chunks"])]
+                manifest = json.loads(text)
+                names = [
+                    self._chunk_path(manifest["name"], number)
+                    for number in range(manifest["chunks"])
+                ]
                 chunks = [(await self._call("get", name))[0] for name in names]
             except zk.NoNodeError:
                 if await self._call("exists", f"{self._root}/snapshot") is None:
                     return None
                 continue  # The snapshot was replaced during the read.
-            return Saved(said["position"], b"".join(chunks), stat.version + 1)
+            return StoredSnapshot(manifest["position"], b"".join(chunks), stat.version + 1)
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         name = secrets.token_hex(8)
         before = await self._call("get_children", f"{self._root}/snapshots")
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
-            await self._call("create", self._chunk(name, number), chunk)
-        said = json.dumps({"position": position, "name": name, "chunks": len(chunks)}).encode()
+            await self._call("create", self._chunk_path(name, number), chunk)
+        manifest = json.dumps({"position": position, "name": name, "chunks": len(chunks)}).encode()
         try:
             if replaces:
-                await self._call("set", f"{self._root}/snapshot", said, replaces - 1)
+                await self._call("set", f"{self._root}/snapshot", manifest, replaces - 1)
             else:
-                await self._call("create", f"{self._root}/snapshot", said)
+                await self._call("create", f"{self._root}/snapshot", manifest)
         except (zk.BadVersionError, zk.NodeExistsError):
-            await self._forget([self._chunk(name, number) for number in range(len(chunks))])
+            await self._delete_znodes(
+                [self._chunk_path(name, number) for number in range(len(chunks))]
+            )
             return False
-        await self._forget([f"{self._root}/snapshots/{each}" for each in before])
-        if position % NUMBERS >= EPOCH_ENTRIES:
-            await self._begin_epoch(position // NUMBERS)
+        await self._delete_znodes([f"{self._root}/snapshots/{each}" for each in before])
+        if position % EPOCH_SIZE >= EPOCH_ENTRIES:
+            await self._begin_epoch(position // EPOCH_SIZE)
         return True
 
     async def _begin_epoch(self, epoch: int) -> None:
         with suppress(zk.NodeExistsError):
-            await self._call("create", self._log(epoch + 1))
+            await self._call("create", self._epoch_path(epoch + 1))
         with suppress(zk.BadVersionError):
             await self._call("set", f"{self._root}/epoch", b"", epoch)
 
-    async def _forget(self, nodes: Sequence[str]) -> None:
+    async def _delete_znodes(self, nodes: Sequence[str]) -> None:
         for node in nodes:
             with suppress(zk.NoNodeError):
                 await self._call("delete", node)
 
-    def _chunk(self, name: str, number: int) -> str:
+    def _chunk_path(self, name: str, number: int) -> str:
         return f"{self._root}/snapshots/{name}-{number:08}"
 
     # --- Calls --------------------------------------------------------------------------------
 
-    async def _call(self, what: str, *words: Any, **more: Any) -> Any:
-        client = await self._connected()
-        return await self._wait(getattr(client, f"{what}_async")(*words, **more))
+    async def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        client = await self._wait_connected()
+        return await self._await_result(getattr(client, f"{method}_async")(*args, **kwargs))
 
-    async def _connected(self) -> KazooClient:
-        """Return the client once it is connected. Raise StoreAway after `CALL_SECONDS_MAX`."""
-        until = self._loop.time() + CALL_SECONDS_MAX
+    async def _wait_connected(self) -> KazooClient:
+        """Return the client once it is connected. Raise StoreUnavailable after `CALL_TIMEOUT_S`."""
+        deadline = self._loop.time() + CALL_TIMEOUT_S
         while not self._client.connected:
-            if self._loop.time() > until:
-                raise self._unreachable()
-            await asyncio.sleep(LOOK_SECONDS)
+            if self._loop.time() > deadline:
+                raise self._unreachable_error()
+            await asyncio.sleep(RECONNECT_POLL_S)
         return self._client
 
-    async def _wait(self, result: IAsyncResult) -> Any:
+    async def _await_result(self, result: IAsyncResult) -> Any:
         """Await a kazoo result. Errors about a znode pass through; others become StoreError."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
@@ -273,48 +283,48 @@ class ZooKeeperJournal:
             if not done.done():
                 done.set_result(None)
 
-        def tell(_: object) -> None:
+        def on_result(_: object) -> None:
             with suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(finish)
 
-        result.rawlink(tell)
+        result.rawlink(on_result)
         try:
-            async with asyncio.timeout(CALL_SECONDS_MAX):
+            async with asyncio.timeout(CALL_TIMEOUT_S):
                 await done
             return result.get(block=False)
         except TimeoutError:
-            raise StoreAway(
+            raise StoreUnavailable(
                 f"{self._servers}: no response from ZooKeeper", "check that ZooKeeper is running"
             ) from None
         except (zk.NoNodeError, zk.NodeExistsError, zk.BadVersionError):
             raise
-        except (*AWAY, zk.KazooException) as error:
-            raise self._error(error) from None
+        except (*UNAVAILABLE_ERRORS, zk.KazooException) as error:
+            raise self._to_store_error(error) from None
 
-    def _unreachable(self) -> StoreAway:
+    def _unreachable_error(self) -> StoreUnavailable:
         hint = "check that ZooKeeper is running and has a quorum"
         hint += ", and check the certificates in cluster.store_tls" * self._client.use_ssl
-        return StoreAway(f"cannot reach {self._servers}", hint, perhaps=False)
+        return StoreUnavailable(f"cannot reach {self._servers}", hint, maybe_applied=False)
 
-    def _error(self, error: Exception) -> StoreError:
-        said = f"{self._servers}: {str(error) or type(error).__name__}"
-        if isinstance(error, AWAY):
-            return StoreAway(said, "check that ZooKeeper is running and has a quorum")
+    def _to_store_error(self, error: Exception) -> StoreError:
+        message = f"{self._servers}: {str(error) or type(error).__name__}"
+        if isinstance(error, UNAVAILABLE_ERRORS):
+            return StoreUnavailable(message, "check that ZooKeeper is running and has a quorum")
         return StoreError(
-            said,
+            message,
             "check cluster.store and cluster.store_password, and see "
             "docs/how-to/external-stores.md",
         )
 
 
-def _cause(results: Sequence[Any]) -> Exception:
+def _transaction_error(results: Sequence[Any]) -> Exception:
     """Return the error that aborted a transaction, ignoring the resulting rollback errors."""
     failures = [each for each in results if isinstance(each, Exception)]
-    followed = (zk.RolledBackError, zk.RuntimeInconsistency)
-    return next((each for each in failures if not isinstance(each, followed)), failures[0])
+    secondary = (zk.RolledBackError, zk.RuntimeInconsistency)
+    return next((each for each in failures if not isinstance(each, secondary)), failures[0])
 
 
-def _patience() -> KazooRetry:
+def _retry_forever_policy() -> KazooRetry:
     """
     Return a retry policy that makes kazoo reconnect indefinitely after any exception.
 
@@ -326,7 +336,7 @@ def _patience() -> KazooRetry:
     return retry
 
 
-def _quiet() -> logging.Logger:
+def _silent_logger() -> logging.Logger:
     """Return a logger that silences kazoo. Accord logs the relevant errors itself."""
     quiet = logging.getLogger("kazoo.quiet")
     quiet.setLevel(logging.CRITICAL)

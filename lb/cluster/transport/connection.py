@@ -6,7 +6,7 @@ other traffic, and replies to the pings that it receives, so silence means that 
 is dead. Outgoing frames are written in the same event loop iteration. All frames from one read are
 dispatched during that read, in order.
 
-`Peers` owns the policy: admission, RPC dispatch and timeouts.
+`PeerTransport` owns the policy: admission, RPC dispatch and timeouts.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from lb.cluster.transport.frames import (
     BadFrameError,
     FrameKind,
     FrameReader,
-    frame_of,
+    encode_frame,
 )
 from lb.cluster.transport.handshake import (
-    Answerer,
-    Claim,
-    Dialer,
-    Mode,
-    Purpose,
+    AuthMode,
+    ClientHandshake,
+    ConnectionPurpose,
+    PeerIdentity,
     Refusal,
-    read_refusal,
+    ServerHandshake,
+    decode_refusal,
 )
-from lb.cluster.transport.security import fingerprint_of, names_of, told_of_tls
-from lb.errors import AccordError, OurError
+from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error
+from lb.errors import AccordError, InternalError
 
 if TYPE_CHECKING:
-    from lb.cluster.transport.peers import Peers
+    from lb.cluster.transport.peers import PeerTransport
 
 Plain = dict[str, Any]
 
@@ -51,8 +51,8 @@ CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
 METHOD_CHARS_MAX: Final = 64
 
 _CALL: Final = struct.Struct("<IB")  # number, length of the method's name
-_NUMBER: Final = struct.Struct("<I")
-_NUMBERS: Final = 1 << 32
+_CALL_ID: Final = struct.Struct("<I")
+_CALL_ID_LIMIT: Final = 1 << 32
 
 
 class CallRefused(AccordError):  # noqa: N818  # A normal RPC response, not a fault.
@@ -73,17 +73,22 @@ class PeerUnreachable(AccordError):  # noqa: N818  # Named after the state.
 
     Attributes:
         sent: The call was already sent, so it may have been executed.
-        there: A process is listening, but one side does not trust the other's certificate.
-        nameless: DNS failed temporarily, so the peer's address is unknown.
+        tls_untrusted: A process is listening, but one side does not trust the other's certificate.
+        dns_failed: DNS failed temporarily, so the peer's address is unknown.
     """
 
     def __init__(
-        self, message: str, *, sent: bool = False, there: bool = False, nameless: bool = False
+        self,
+        message: str,
+        *,
+        sent: bool = False,
+        tls_untrusted: bool = False,
+        dns_failed: bool = False,
     ) -> None:
         super().__init__(message)
         self.sent = sent
-        self.there = there
-        self.nameless = nameless
+        self.tls_untrusted = tls_untrusted
+        self.dns_failed = dns_failed
 
 
 class PeerTimeout(AccordError):  # noqa: N818
@@ -91,17 +96,17 @@ class PeerTimeout(AccordError):  # noqa: N818
 
 
 @dataclass(frozen=True, slots=True)
-class PeerStanding:
+class ConnectedPeer:
     """A connected member."""
 
     name: str
-    last_heard_at: float  # On the loop's clock, which is monotonic.
+    last_contact: float  # On the loop's clock, which is monotonic.
 
 
-class State(Enum):
-    """The lifecycle state of a connection. `GREETING` is the handshake."""
+class ConnectionState(Enum):
+    """The lifecycle state of a connection. `HANDSHAKE` is the handshake."""
 
-    GREETING = "greeting"
+    HANDSHAKE = "greeting"
     OPEN = "open"
     CLOSED = "closed"
 
@@ -110,39 +115,47 @@ class PeerConnection(asyncio.Protocol):
     """
     One end of a peer connection.
 
-    Three futures track its progress, and none of them ever holds an exception. `opening` resolves
-    when the handshake completes or fails, `finished` when the connection ends, and `over` when the
-    socket is closed as well.
+    Three futures track its progress, and none of them ever holds an exception. `handshake_done`
+    resolves when the handshake completes or fails, `finished` when the connection ends, and
+    `socket_closed` when the socket is closed as well.
     """
 
-    def __init__(self, peers: Peers, side: Dialer | Answerer, purpose: Purpose, where: str) -> None:
+    def __init__(
+        self,
+        peers: PeerTransport,
+        handshake: ClientHandshake | ServerHandshake,
+        purpose: ConnectionPurpose,
+        address: str,
+    ) -> None:
         self._peers = peers
-        self._side = side
+        self._handshake = handshake
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
         self._calls: dict[int, asyncio.Future[Plain]] = {}
-        self._call_number = 0
-        self._held: list[bytes] | None = None  # Frames buffered after the first of this iteration.
-        self._held_bytes = 0
+        self._last_call_id = 0
+        self._buffered: list[bytes] | None = (
+            None  # Frames buffered after the first of this iteration.
+        )
+        self._buffered_bytes = 0
         self._written = 0  # Total bytes of all frames written.
-        self._left = 0  # How many of those bytes had been flushed at the last check.
-        self._moved_at = self._loop.time()  # When flushing last made progress.
+        self._flushed = 0  # How many of those bytes had been flushed at the last check.
+        self._flushed_at = self._loop.time()  # When flushing last made progress.
         self._purpose = purpose
-        self._acts = self._greeting_acts()
-        self.state = State.GREETING
+        self._handlers = self._handshake_handlers()
+        self.state = ConnectionState.HANDSHAKE
         self.reason: Refusal | None = None
-        self.proved = False  # The peer has authenticated, so its messages can be trusted.
-        self.where = where
+        self.authenticated = False  # The peer has authenticated, so its messages can be trusted.
+        self.address = address
         # The names in the peer's certificate, if a CA verified it.
-        self.names: tuple[str, ...] = ()
-        self.opening: asyncio.Future[None] = self._loop.create_future()
+        self.cert_names: tuple[str, ...] = ()
+        self.handshake_done: asyncio.Future[None] = self._loop.create_future()
         self.finished: asyncio.Future[None] = self._loop.create_future()
-        self.over: asyncio.Future[None] = self._loop.create_future()
-        self.born = self._loop.time()
-        self.last_byte = self.born
-        self.last_heard_at = self.born
-        self.ended_at = 0.0
+        self.socket_closed: asyncio.Future[None] = self._loop.create_future()
+        self.created_at = self._loop.time()
+        self.last_byte_at = self.created_at
+        self.last_contact = self.created_at
+        self.closed_at = 0.0
 
     # asyncio.Protocol callbacks
 
@@ -157,35 +170,37 @@ class PeerConnection(asyncio.Protocol):
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tls: ssl.SSLObject = transport.get_extra_info("ssl_object")
-        self.names = names_of(tls.getpeercert() or {})
-        self._peers.made(self)
-        if isinstance(self._side, Dialer):
-            shown = fingerprint_of(tls.getpeercert(binary_form=True) or b"")
-            self._write(FrameKind.HELLO, self._side.hello(self._purpose, shown))
+        self.cert_names = cert_names(tls.getpeercert() or {})
+        self._peers.on_connection_made(self)
+        if isinstance(self._handshake, ClientHandshake):
+            fingerprint = cert_fingerprint(tls.getpeercert(binary_form=True) or b"")
+            self._write_frame(
+                FrameKind.HELLO, self._handshake.build_hello(self._purpose, fingerprint)
+            )
 
     def data_received(self, data: bytes) -> None:
         """Dispatch every complete frame."""
         if self.is_closed():
             return
-        self.last_byte = self._loop.time()
+        self.last_byte_at = self._loop.time()
         try:
             for kind, body in self._reader.feed(data):
-                act = self._acts.get(kind)
-                if act is None:
+                handler = self._handlers.get(kind)
+                if handler is None:
                     raise Refusal(
                         "garbage",
                         f"the peer violated the cluster protocol: unexpected frame of type {kind}",
                     )
-                self.last_heard_at = self.last_byte
-                act(body)
+                self.last_contact = self.last_byte_at
+                handler(body)
                 if self.is_closed():
                     return
         except Refusal as refusal:
             self.refuse(refusal)
         except BadFrameError as error:
-            self.end(Refusal("bad-frame", error.message))
+            self.close(Refusal("bad-frame", error.message))
         except AccordError as error:
-            self.end(Refusal("bad-message", error.message))
+            self.close(Refusal("bad-message", error.message))
 
     def eof_received(self) -> bool:
         """Close the transport, because a half-closed connection is useless."""
@@ -195,83 +210,90 @@ class PeerConnection(asyncio.Protocol):
         """Fail pending calls and resolve the lifecycle futures."""
         if isinstance(error, ssl.SSLError):
             # The peer rejected our certificate, or the data was modified in transit.
-            self.end(Refusal("lost", f"the connection was lost: {told_of_tls(error)}"))
-        self.end(self.reason)
+            self.close(Refusal("lost", f"the connection was lost: {describe_tls_error(error)}"))
+        self.close(self.reason)
         self._transport = None
-        if not self.over.done():
-            self.over.set_result(None)
+        if not self.socket_closed.done():
+            self.socket_closed.set_result(None)
 
-    # Interface for `Peers` and RPC handlers
+    # Interface for `PeerTransport` and RPC handlers
 
     @property
-    def ours(self) -> Claim:
+    def local(self) -> PeerIdentity:
         """The identity that this side presented in the handshake."""
-        return self._side.ours.claim
+        return self._handshake.local.claim
 
     @property
-    def peer(self) -> Claim:
+    def peer(self) -> PeerIdentity:
         """The identity that the peer presented. It is verified once the connection is open."""
-        assert self._side.peer is not None, "internal error: the cluster handshake is incomplete"
-        return self._side.peer
+        assert self._handshake.peer is not None, (
+            "internal error: the cluster handshake is incomplete"
+        )
+        return self._handshake.peer
 
     @property
-    def boot(self) -> bytes:
+    def boot_id(self) -> bytes:
         """The peer's boot ID, which is unique to each process."""
-        return self._side.boot
+        return self._handshake.boot_id
 
     @property
-    def greeted(self) -> bool:
+    def is_peer_known(self) -> bool:
         """Whether `peer` is known."""
-        return self._side.peer is not None
+        return self._handshake.peer is not None
 
     def is_closed(self) -> bool:
         """Return whether the connection has ended, even if data is still being flushed."""
-        return self.state is State.CLOSED
+        return self.state is ConnectionState.CLOSED
 
     @property
-    def dialled(self) -> bool:
+    def is_outbound(self) -> bool:
         """Whether this side initiated the connection."""
-        return isinstance(self._side, Dialer)
+        return isinstance(self._handshake, ClientHandshake)
 
     @property
-    def purpose(self) -> Purpose:
+    def purpose(self) -> ConnectionPurpose:
         """The purpose that the initiating side declared."""
-        return self._side.purpose
+        return self._handshake.purpose
 
     @property
     def secret(self) -> bytes | None:
-        return self._side.secret
+        return self._handshake.secret
 
     @property
-    def of_one_group(self) -> bool:
+    def is_same_cluster(self) -> bool:
         """Whether both ends are members of the same cluster."""
-        return self.ours.is_member and self.peer.is_member and self.ours.group == self.peer.group
+        return (
+            self.local.is_member and self.peer.is_member and self.local.cluster == self.peer.cluster
+        )
 
     @property
-    def waiting(self) -> int:
+    def queued_bytes(self) -> int:
         """The number of bytes buffered for sending."""
         if self._transport is None:
             return 0
-        return self._held_bytes + self._transport.get_write_buffer_size()
+        return self._buffered_bytes + self._transport.get_write_buffer_size()
 
     def send(self, data: bytes) -> bool:
         """Send a consensus message. Return False if not open or if the send buffer is full."""
         assert len(data) <= BODY_BYTES_MAX, "internal error: a Raft message is too large"
-        if self.state is not State.OPEN or self.waiting + len(data) > QUEUE_BYTES_MAX:
+        if (
+            self.state is not ConnectionState.OPEN
+            or self.queued_bytes + len(data) > QUEUE_BYTES_MAX
+        ):
             return False
-        self._write(FrameKind.RAFT, data)
+        self._write_frame(FrameKind.RAFT, data)
         return True
 
     def ping(self) -> None:
-        if self.state is State.OPEN and self.waiting < QUEUE_BYTES_MAX:
-            self._write(FrameKind.PING, b"")
+        if self.state is ConnectionState.OPEN and self.queued_bytes < QUEUE_BYTES_MAX:
+            self._write_frame(FrameKind.PING, b"")
 
-    def stuck_for(self, now: float) -> float:
+    def write_stall_s(self, now: float) -> float:
         """Return the seconds for which buffered data has made no progress. `now` is loop time."""
-        left = self._written - self.waiting
-        if left != self._left or left == self._written:
-            self._left, self._moved_at = left, now
-        return now - self._moved_at
+        flushed = self._written - self.queued_bytes
+        if flushed != self._flushed or flushed == self._written:
+            self._flushed, self._flushed_at = flushed, now
+        return now - self._flushed_at
 
     async def call(self, method: str, params: Plain) -> Plain:
         """
@@ -280,195 +302,205 @@ class PeerConnection(asyncio.Protocol):
         Raises:
             PeerRefused: The peer rejected the call.
             PeerUnreachable: The connection is closed or lost, or too many calls are pending.
-            OurError: The parameters do not fit in a frame.
+            InternalError: The parameters do not fit in a frame.
         """
         body = orjson.dumps(params)
         name = method.encode()
         assert len(name) <= METHOD_CHARS_MAX, "internal error: a cluster call's name is too long"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
-            raise OurError(
+            raise InternalError(
                 f"the {method} call is too large ({len(body)} bytes) to send to another "
                 "cluster member"
             )
-        if self.state is not State.OPEN:
-            raise PeerUnreachable(f"the cluster connection to {self.where} is closed")
-        if len(self._calls) >= CALLS_MAX or self.waiting + len(body) > QUEUE_BYTES_MAX:
+        if self.state is not ConnectionState.OPEN:
+            raise PeerUnreachable(f"the cluster connection to {self.address} is closed")
+        if len(self._calls) >= CALLS_MAX or self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
             raise PeerUnreachable(
-                f"too many calls to cluster member {self.where} are waiting for a response"
+                f"too many calls to cluster member {self.address} are waiting for a response"
             )
-        self._call_number = number = (self._call_number + 1) % _NUMBERS
-        answer: asyncio.Future[Plain] = self._loop.create_future()
-        self._calls[number] = answer
-        self._write(FrameKind.CALL, _CALL.pack(number, len(name)) + name + body)
+        self._last_call_id = call_id = (self._last_call_id + 1) % _CALL_ID_LIMIT
+        future: asyncio.Future[Plain] = self._loop.create_future()
+        self._calls[call_id] = future
+        self._write_frame(FrameKind.CALL, _CALL.pack(call_id, len(name)) + name + body)
         try:
-            return await answer
+            return await future
         finally:
-            self._calls.pop(number, None)
+            self._calls.pop(call_id, None)
 
-    def answer(self, number: int, result: Plain) -> None:
+    def send_response(self, call_id: int, result: Plain) -> None:
         body = orjson.dumps(result)
-        if len(body) + _NUMBER.size > BODY_BYTES_MAX:
-            self.fail_call(
-                number,
+        if len(body) + _CALL_ID.size > BODY_BYTES_MAX:
+            self.send_call_error(
+                call_id,
                 CallRefused(
                     "too-large",
                     f"the response is too large ({len(body)} bytes) to send to another "
                     "cluster member",
                 ),
             )
-        elif self.waiting + len(body) > QUEUE_BYTES_MAX:
-            self.end(Refusal("slow", "the peer is not reading the responses to its calls"))
-        elif self.state is State.OPEN:
-            self._write(FrameKind.ANSWER, _NUMBER.pack(number) + body)
+        elif self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
+            self.close(Refusal("slow", "the peer is not reading the responses to its calls"))
+        elif self.state is ConnectionState.OPEN:
+            self._write_frame(FrameKind.RESPONSE, _CALL_ID.pack(call_id) + body)
 
-    def fail_call(self, number: int, why: CallRefused) -> None:
-        if self.state is State.OPEN and self.waiting < QUEUE_BYTES_MAX:
-            text = Refusal(why.code, why.message, why.hint).to_bytes()
-            self._write(FrameKind.FAILURE, _NUMBER.pack(number) + text)
+    def send_call_error(self, call_id: int, error: CallRefused) -> None:
+        if self.state is ConnectionState.OPEN and self.queued_bytes < QUEUE_BYTES_MAX:
+            text = Refusal(error.code, error.message, error.hint).to_bytes()
+            self._write_frame(FrameKind.FAILURE, _CALL_ID.pack(call_id) + text)
 
     def refuse(self, refusal: Refusal) -> None:
         """Close the connection, sending the reason unless it came from the peer."""
-        if self.state is not State.CLOSED and not refusal.heard:
-            self._write(FrameKind.REFUSED, refusal.to_bytes())
-        self.end(refusal)
+        if self.state is not ConnectionState.CLOSED and not refusal.from_peer:
+            self._write_frame(FrameKind.REFUSED, refusal.to_bytes())
+        self.close(refusal)
 
-    def end(self, reason: Refusal | None = None) -> None:
+    def close(self, reason: Refusal | None = None) -> None:
         """Close once buffered data is flushed. Pending calls fail, and further input is ignored."""
-        if self.state is State.CLOSED:
+        if self.state is ConnectionState.CLOSED:
             return
-        self.state, self.reason, self.ended_at = State.CLOSED, reason, self._loop.time()
-        for answer in self._calls.values():
-            if not answer.done():
-                answer.set_exception(
-                    PeerUnreachable(f"lost the connection to {self.where}", sent=True)
+        self.state, self.reason, self.closed_at = ConnectionState.CLOSED, reason, self._loop.time()
+        for future in self._calls.values():
+            if not future.done():
+                future.set_exception(
+                    PeerUnreachable(f"lost the connection to {self.address}", sent=True)
                 )
         self._calls.clear()
         if self._transport is not None:
-            self._let_go()
+            self._flush_frames()
             self._transport.close()
-        self._peers.ended(self, reason)
+        self._peers.on_connection_closed(self, reason)
         self.finished.set_result(None)
-        if not self.opening.done():
-            self.opening.set_result(None)
+        if not self.handshake_done.done():
+            self.handshake_done.set_result(None)
 
     def abort(self) -> None:
         """Close immediately, discarding buffered data."""
-        self.end(self.reason)
+        self.close(self.reason)
         if self._transport is not None:
             self._transport.abort()
 
-    def give_up(self) -> None:
+    def abandon_connect(self) -> None:
         """Abandon a connection attempt, for which the loop will not call `connection_lost`."""
         self.abort()
-        if not self.over.done():
-            self.over.set_result(None)
+        if not self.socket_closed.done():
+            self.socket_closed.set_result(None)
 
     # Frame handlers
 
-    def _greeting_acts(self) -> dict[int, Callable[[bytes], None]]:
+    def _handshake_handlers(self) -> dict[int, Callable[[bytes], None]]:
         """Return the handlers for the frames allowed at the start of the handshake."""
-        if isinstance(self._side, Dialer):
-            return {FrameKind.WELCOME: self._welcomed, FrameKind.REFUSED: self._refused}
-        return {FrameKind.HELLO: self._hello, FrameKind.REFUSED: self._refused}
+        if isinstance(self._handshake, ClientHandshake):
+            return {FrameKind.WELCOME: self._on_welcome, FrameKind.REFUSED: self._on_refused}
+        return {FrameKind.HELLO: self._on_hello, FrameKind.REFUSED: self._on_refused}
 
-    def _hello(self, body: bytes) -> None:
-        assert isinstance(self._side, Answerer)
-        welcome = self._side.greeted(body)
-        self._check_name()
-        self._write(FrameKind.WELCOME, welcome)
-        self._acts = {FrameKind.PROOF: self._dialer_proved, FrameKind.REFUSED: self._refused}
+    def _on_hello(self, body: bytes) -> None:
+        assert isinstance(self._handshake, ServerHandshake)
+        welcome = self._handshake.handle_hello(body)
+        self._check_cert_name()
+        self._write_frame(FrameKind.WELCOME, welcome)
+        self._handlers = {
+            FrameKind.PROOF: self._on_client_proof,
+            FrameKind.REFUSED: self._on_refused,
+        }
 
-    def _welcomed(self, body: bytes) -> None:
-        assert isinstance(self._side, Dialer)
-        proof = self._side.welcomed(body)
-        self._check_name()
-        self._write(FrameKind.PROOF, proof)
-        self._acts = {FrameKind.PROOF: self._answerer_proved, FrameKind.REFUSED: self._refused}
+    def _on_welcome(self, body: bytes) -> None:
+        assert isinstance(self._handshake, ClientHandshake)
+        proof = self._handshake.handle_welcome(body)
+        self._check_cert_name()
+        self._write_frame(FrameKind.PROOF, proof)
+        self._handlers = {
+            FrameKind.PROOF: self._on_server_proof,
+            FrameKind.REFUSED: self._on_refused,
+        }
 
-    def _dialer_proved(self, body: bytes) -> None:
-        assert isinstance(self._side, Answerer)
-        self._write(FrameKind.PROOF, self._side.proved(body))
-        self._get_ready()
+    def _on_client_proof(self, body: bytes) -> None:
+        assert isinstance(self._handshake, ServerHandshake)
+        self._write_frame(FrameKind.PROOF, self._handshake.verify_proof(body))
+        self._admit_and_send_ready()
 
-    def _answerer_proved(self, body: bytes) -> None:
-        assert isinstance(self._side, Dialer)
-        self._side.proved(body)
-        self._get_ready()
+    def _on_server_proof(self, body: bytes) -> None:
+        assert isinstance(self._handshake, ClientHandshake)
+        self._handshake.verify_proof(body)
+        self._admit_and_send_ready()
 
-    def _check_name(self) -> None:
+    def _check_cert_name(self) -> None:
         """With CA-signed certificates, check the claimed name before the claim is used."""
-        if self._side.ours.mode is Mode.CERTIFICATES and self.peer.name not in self.names:
+        if (
+            self._handshake.local.mode is AuthMode.CERTIFICATES
+            and self.peer.name not in self.cert_names
+        ):
             raise Refusal(
                 "wrong-name",
-                f"the cluster member's certificate is for {', '.join(self.names) or 'no name'}, "
+                "the cluster member's certificate is for "
+                f"{', '.join(self.cert_names) or 'no name'}, "
                 f"not {self.peer.name}",
                 "create a certificate for each member's name with `lb cluster cert`",
             )
 
-    def _get_ready(self) -> None:
+    def _admit_and_send_ready(self) -> None:
         """After mutual authentication, run the admission check and send READY."""
-        self.proved = True
-        self._reader.open_up()
-        self._acts = {FrameKind.READY: self._ready, FrameKind.REFUSED: self._refused}
-        self._peers.admit(self)
-        self._write(FrameKind.READY, b"")
+        self.authenticated = True
+        self._reader.raise_body_limit()
+        self._handlers = {FrameKind.READY: self._on_ready, FrameKind.REFUSED: self._on_refused}
+        self._peers.check_admission(self)
+        self._write_frame(FrameKind.READY, b"")
 
-    def _ready(self, body: bytes) -> None:
-        self._acts = {
-            FrameKind.RAFT: self._raft,
-            FrameKind.PING: self._ping,
-            FrameKind.PONG: self._pong,
-            FrameKind.CALL: self._call,
-            FrameKind.ANSWER: self._answered,
-            FrameKind.FAILURE: self._failed,
-            FrameKind.REFUSED: self._refused,
+    def _on_ready(self, body: bytes) -> None:
+        self._handlers = {
+            FrameKind.RAFT: self._on_raft_message,
+            FrameKind.PING: self._on_ping,
+            FrameKind.PONG: self._on_pong,
+            FrameKind.CALL: self._on_call,
+            FrameKind.RESPONSE: self._on_response,
+            FrameKind.FAILURE: self._on_call_error,
+            FrameKind.REFUSED: self._on_refused,
         }
-        self.state = State.OPEN
-        self._peers.opened(self)
-        if not self.opening.done():
-            self.opening.set_result(None)
+        self.state = ConnectionState.OPEN
+        self._peers.on_connection_open(self)
+        if not self.handshake_done.done():
+            self.handshake_done.set_result(None)
 
-    def _refused(self, body: bytes) -> None:
-        raise read_refusal(body)
+    def _on_refused(self, body: bytes) -> None:
+        raise decode_refusal(body)
 
-    def _raft(self, body: bytes) -> None:
+    def _on_raft_message(self, body: bytes) -> None:
         self._peers.on_raft_message(self, body)
 
-    def _ping(self, body: bytes) -> None:
-        if self.waiting < QUEUE_BYTES_MAX:
-            self._write(FrameKind.PONG, body)
+    def _on_ping(self, body: bytes) -> None:
+        if self.queued_bytes < QUEUE_BYTES_MAX:
+            self._write_frame(FrameKind.PONG, body)
 
-    def _pong(self, body: bytes) -> None:
+    def _on_pong(self, body: bytes) -> None:
         """Do nothing: `data_received` has already recorded that the peer is alive."""
 
-    def _call(self, body: bytes) -> None:
+    def _on_call(self, body: bytes) -> None:
         if len(body) < _CALL.size:
             raise BadFrameError("truncated call from a cluster member")
-        number, size = _CALL.unpack_from(body)
+        call_id, size = _CALL.unpack_from(body)
         name = body[_CALL.size : _CALL.size + size]
-        params = _mapping(body[_CALL.size + size :])
-        self._peers.called(self, number, name.decode("ascii", "replace"), params)
+        params = _parse_json_object(body[_CALL.size + size :])
+        self._peers.on_call(self, call_id, name.decode("ascii", "replace"), params)
 
-    def _answered(self, body: bytes) -> None:
-        result = _mapping(body[_NUMBER.size :])
-        answer = self._waiting_for(body)
-        if answer is not None:
-            answer.set_result(result)
+    def _on_response(self, body: bytes) -> None:
+        result = _parse_json_object(body[_CALL_ID.size :])
+        future = self._pop_pending_call(body)
+        if future is not None:
+            future.set_result(result)
 
-    def _failed(self, body: bytes) -> None:
-        answer = self._waiting_for(body)
-        if answer is not None:
-            why = read_refusal(body[_NUMBER.size :])
-            answer.set_exception(PeerRefused(why.code, why.message, why.hint))
+    def _on_call_error(self, body: bytes) -> None:
+        future = self._pop_pending_call(body)
+        if future is not None:
+            error = decode_refusal(body[_CALL_ID.size :])
+            future.set_exception(PeerRefused(error.code, error.message, error.hint))
 
-    def _waiting_for(self, body: bytes) -> asyncio.Future[Plain] | None:
+    def _pop_pending_call(self, body: bytes) -> asyncio.Future[Plain] | None:
         """Remove and return the future for a response, or None if the response is too late."""
-        if len(body) < _NUMBER.size:
+        if len(body) < _CALL_ID.size:
             raise BadFrameError("truncated response from a cluster member")
-        answer = self._calls.pop(_NUMBER.unpack_from(body)[0], None)
-        return None if answer is None or answer.done() else answer
+        future = self._calls.pop(_CALL_ID.unpack_from(body)[0], None)
+        return None if future is None or future.done() else future
 
-    def _write(self, kind: int, body: bytes) -> None:
+    def _write_frame(self, kind: int, body: bytes) -> None:
         """
         Write the first frame of a loop iteration immediately, and coalesce the rest.
 
@@ -476,27 +508,27 @@ class PeerConnection(asyncio.Protocol):
         """
         if self._transport is None:
             return
-        frame = frame_of(kind, body)
+        frame = encode_frame(kind, body)
         self._written += len(frame)
-        if self._held is not None:
-            self._held.append(frame)
-            self._held_bytes += len(frame)
+        if self._buffered is not None:
+            self._buffered.append(frame)
+            self._buffered_bytes += len(frame)
         else:
             self._transport.write(frame)
-            self._held = []
-            self._loop.call_soon(self._let_go)
+            self._buffered = []
+            self._loop.call_soon(self._flush_frames)
 
-    def _let_go(self) -> None:
-        held, self._held, self._held_bytes = self._held, None, 0
-        if held and self._transport is not None:
-            self._transport.write(b"".join(held))
+    def _flush_frames(self) -> None:
+        frames, self._buffered, self._buffered_bytes = self._buffered, None, 0
+        if frames and self._transport is not None:
+            self._transport.write(b"".join(frames))
 
 
-def _mapping(text: bytes) -> Plain:
+def _parse_json_object(text: bytes) -> Plain:
     try:
-        plain = orjson.loads(text)
+        parsed = orjson.loads(text)
     except orjson.JSONDecodeError:
         raise BadFrameError("a cluster member's call or response is not valid JSON") from None
-    if not isinstance(plain, dict):
+    if not isinstance(parsed, dict):
         raise BadFrameError("a cluster member's call or response is not a JSON object")
-    return plain
+    return parsed

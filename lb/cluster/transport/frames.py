@@ -18,12 +18,12 @@ from typing import Final
 from lb.errors import AccordError
 
 BODY_BYTES_MAX: Final = (4 << 20) + 1024  # A consensus message, plus room for RPC overhead.
-GREETING_BYTES_MAX: Final = 4096  # The body limit before the peer has authenticated.
+HANDSHAKE_BYTES_MAX: Final = 4096  # The body limit before the peer has authenticated.
 
-_HEAD: Final = struct.Struct("<IB")
+_HEADER: Final = struct.Struct("<IB")
 _LENGTH: Final = struct.Struct("<I")
 _LENGTH_BYTES: Final = _LENGTH.size
-_HEAD_BYTES: Final = _HEAD.size
+_HEADER_BYTES: Final = _HEADER.size
 
 
 class FrameKind(IntEnum):
@@ -38,7 +38,7 @@ class FrameKind(IntEnum):
     PING = 17
     PONG = 18
     CALL = 19
-    ANSWER = 20
+    RESPONSE = 20
     FAILURE = 21
 
 
@@ -46,24 +46,24 @@ class BadFrameError(AccordError):
     """A frame is malformed, or is not valid at this point in the stream."""
 
 
-def frame_of(kind: int, body: bytes) -> bytes:
+def encode_frame(kind: int, body: bytes) -> bytes:
     """Encode a frame."""
-    return _HEAD.pack(1 + len(body), kind) + body
+    return _HEADER.pack(1 + len(body), kind) + body
 
 
 class FrameReader:
     """
     An incremental frame parser.
 
-    Bodies are limited to `GREETING_BYTES_MAX` until `open_up` is called. Each length is validated
-    as soon as it arrives, without waiting for the body.
+    Bodies are limited to `HANDSHAKE_BYTES_MAX` until `raise_body_limit` is called. Each length is
+    validated as soon as it arrives, without waiting for the body.
     """
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._body_max = GREETING_BYTES_MAX
+        self._body_max = HANDSHAKE_BYTES_MAX
 
-    def open_up(self) -> None:
+    def raise_body_limit(self) -> None:
         """Raise the body limit to `BODY_BYTES_MAX`."""
         self._body_max = BODY_BYTES_MAX
 
@@ -71,7 +71,7 @@ class FrameReader:
         """
         Consume received bytes, and yield (type, body) for each complete frame.
 
-        A call to `open_up` takes effect from the next frame, even within one `feed`.
+        A call to `raise_body_limit` takes effect from the next frame, even within one `feed`.
 
         Raises:
             BadFrameError: A length is invalid. Earlier frames are valid, but the rest of the stream
@@ -80,29 +80,29 @@ class FrameReader:
         buffer = self._buffer
         if buffer:
             buffer += data
-            data = bytes(buffer) if self._whole(buffer) else b""
+            data = bytes(buffer) if self._has_complete_frame(buffer) else b""
             if not data:
                 return
             buffer.clear()
         start, end = 0, len(data)
         while end - start >= _LENGTH_BYTES:
-            length = self._judged(data, start)
+            length = self._read_length(data, start)
             stop = start + _LENGTH_BYTES + length
             if stop > end:
                 break
             kind = data[start + _LENGTH_BYTES]
-            body = data[start + _HEAD_BYTES : stop]
+            body = data[start + _HEADER_BYTES : stop]
             start = stop
             yield kind, body
         buffer += data[start:]
 
-    def _whole(self, buffer: bytearray) -> bool:
+    def _has_complete_frame(self, buffer: bytearray) -> bool:
         """Return whether the first frame is complete, to avoid a copy for every fragment."""
         if len(buffer) < _LENGTH_BYTES:
             return False
-        return len(buffer) >= _LENGTH_BYTES + self._judged(buffer, 0)
+        return len(buffer) >= _LENGTH_BYTES + self._read_length(buffer, 0)
 
-    def _judged(self, data: bytes | bytearray, start: int) -> int:
+    def _read_length(self, data: bytes | bytearray, start: int) -> int:
         (length,) = _LENGTH.unpack_from(data, start)
         if not 1 <= length <= 1 + self._body_max:
             raise BadFrameError(

@@ -28,70 +28,74 @@ from typing import Any, Final
 
 from lb.cluster.transport.connection import (
     CallRefused,
+    ConnectedPeer,
+    ConnectionState,
     PeerConnection,
     PeerRefused,
-    PeerStanding,
     PeerTimeout,
     PeerUnreachable,
     Plain,
-    State,
 )
 from lb.cluster.transport.handshake import (
     BOOT_BYTES,
     NONCE_BYTES,
     PROTOCOL,
-    Answerer,
-    Claim,
-    Dialer,
-    Mode,
-    Ourselves,
-    Purpose,
+    AuthMode,
+    ClientHandshake,
+    ConnectionPurpose,
+    HandshakeParams,
+    PeerIdentity,
     Refusal,
+    ServerHandshake,
 )
-from lb.cluster.transport.listener import Copies, PeerListener, is_loopback
-from lb.cluster.transport.resolver import Places
-from lb.cluster.transport.security import Security, told_of_tls
+from lb.cluster.transport.listener import DuplicateMembers, PeerListener, is_loopback
+from lb.cluster.transport.resolver import PeerResolver
+from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
-from lb.raft.codec import BadMessageError, ends_of
+from lb.raft.codec import BadMessageError, peek_sender_recipient
 
 __all__ = [
     "PROTOCOL",
     "CallRefused",
-    "Claim",
-    "Method",
+    "ConnectedPeer",
+    "PeerCredentials",
+    "PeerIdentity",
     "PeerRefused",
-    "PeerStanding",
     "PeerTimeout",
+    "PeerTransport",
     "PeerUnreachable",
-    "Peers",
     "Plain",
-    "Security",
+    "RpcHandler",
 ]
 
 log = logging.getLogger(__name__)
 
-Method = Callable[[Claim, Plain], Awaitable[Plain]]
+RpcHandler = Callable[[PeerIdentity, Plain], Awaitable[Plain]]
 
 OPEN_METHODS: Final = frozenset({"who", "join", "invite"})  # Non-members may call these.
-DIAL_SECONDS: Final = 2.0  # Covers connecting and the whole handshake.
+CONNECT_TIMEOUT_S: Final = 2.0  # Covers connecting and the whole handshake.
 CALLERS_MAX: Final = 64  # Maximum inbound RPC-only connections.
-RUNNING_MAX: Final = 256  # Maximum concurrent inbound RPCs.
-RUNNING_SECONDS: Final = 60.0
+INBOUND_CALLS_MAX: Final = 256  # Maximum concurrent inbound RPCs.
+HANDLER_TIMEOUT_S: Final = 60.0
 LOGGED_MAX: Final = 1024  # Maximum entries in the table that deduplicates log messages.
-LOOK: Final = 0.25  # Seconds between checks of all connections.
-PING: Final = 0.5
-SILENCE: Final = 1.7  # Idle timeout in seconds. With `LOOK`, a dead peer is detected within 2 s.
-STUCK_SECONDS: Final = 5.0
-LINGER: Final = 1.0  # Seconds that a closed connection has to flush its buffer.
-RETRY_FIRST: Final = 0.05
-RETRY_MAX: Final = 1.0
-STOOD: Final = 5.0  # A connection that lasts this many seconds resets the reconnect backoff.
-FILES_EVERY: Final = 2.0  # Seconds between checks of the certificate files.
-FILES_LOOKS: Final = 5  # Consecutive failed checks before a warning is logged.
+CHECK_INTERVAL_S: Final = 0.25  # Seconds between checks of all connections.
+PING_INTERVAL_S: Final = 0.5
+IDLE_TIMEOUT_S: Final = (
+    1.7  # Idle timeout in seconds. With `CHECK_INTERVAL_S`, a dead peer is detected within 2 s.
+)
+WRITE_STALL_TIMEOUT_S: Final = 5.0
+LINGER_S: Final = 1.0  # Seconds that a closed connection has to flush its buffer.
+RETRY_FIRST_S: Final = 0.05
+RETRY_MAX_S: Final = 1.0
+STABLE_AFTER_S: Final = (
+    5.0  # A connection that lasts this many seconds resets the reconnect backoff.
+)
+CERT_CHECK_INTERVAL_S: Final = 2.0  # Seconds between checks of the certificate files.
+CERT_FAILURES_MAX: Final = 5  # Consecutive failed checks before a warning is logged.
 
 
 @dataclass(slots=True)
-class _Link:
+class _PeerLink:
     """A member to stay connected to, and the state of the outbound connection."""
 
     member: int
@@ -99,10 +103,10 @@ class _Link:
     address: str
     task: asyncio.Task[None] | None = field(default=None, repr=False)
     connection: PeerConnection | None = None
-    nudge: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
+    retry_now: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
 
 
-class Peers:
+class PeerTransport:
     """
     All of this instance's peer connections. Create it inside a running event loop.
 
@@ -118,52 +122,58 @@ class Peers:
 
     def __init__(
         self,
-        claim: Callable[[], Claim],
-        security: Security,
-        hear: Callable[[int, bytes], None],
-        methods: Mapping[str, Method],
-        admits: Callable[[Claim], str],
-        gone: Callable[[int], None] = lambda _: None,
+        claim: Callable[[], PeerIdentity],
+        security: PeerCredentials,
+        on_message: Callable[[int, bytes], None],
+        methods: Mapping[str, RpcHandler],
+        rejection_reason: Callable[[PeerIdentity], str],
+        on_gone: Callable[[int], None] = lambda _: None,
         rng: random.Random | None = None,
     ) -> None:
         self._claim = claim
         self._security = security
-        self._hear = hear
+        self._on_message = on_message
         self._methods = methods
-        self._admits = admits
-        self._on_gone = gone
+        self._rejection_reason = rejection_reason
+        self._on_gone = on_gone
         self._rng = rng or random.Random()
         self._loop = asyncio.get_running_loop()
-        self._boot = os.urandom(BOOT_BYTES)
-        self.copies = Copies(self._loop.time)
-        self._places = Places()
-        self._listener = PeerListener(security, self._answer_from, self._say)
-        self._links: dict[int, _Link] = {}
-        self._answered: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
-        self._ways: dict[int, PeerConnection] = {}  # The connection that `send` uses for each ID.
-        self._all: set[PeerConnection] = set()
+        self._boot_id = os.urandom(BOOT_BYTES)
+        self.duplicates = DuplicateMembers(self._loop.time)
+        self._resolver = PeerResolver()
+        self._listener = PeerListener(security, self._new_inbound_connection, self._log_once)
+        self._links: dict[int, _PeerLink] = {}
+        self._inbound: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
+        self._send_conns: dict[
+            int, PeerConnection
+        ] = {}  # The connection that `send` uses for each ID.
+        self._connections: set[PeerConnection] = set()
         self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._running = 0
         self._logged: dict[tuple[str, str], None] = {}
         self._refusals: dict[int, PeerRefused] = {}
-        self._looked_at = self._loop.time()
-        self._pinged_at = self._looked_at
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(LOOK, self._look)
-        if security.mode is Mode.CERTIFICATES:
-            self._start(self._watch_files())
+        self._checked_at = self._loop.time()
+        self._pinged_at = self._checked_at
+        self._timer: asyncio.TimerHandle | None = self._loop.call_later(
+            CHECK_INTERVAL_S, self._check_connections
+        )
+        if security.mode is AuthMode.CERTIFICATES:
+            self._start_task(self._watch_certificates())
 
     # Interface for the replica and the controller
 
     @property
-    def connected(self) -> Mapping[int, PeerStanding]:
+    def connected(self) -> Mapping[int, ConnectedPeer]:
         """The members that messages can currently be sent to, by ID."""
-        return {member: self._standing(member, way) for member, way in self._ways.items()}
+        return {member: self._peer_info(member, conn) for member, conn in self._send_conns.items()}
 
     @property
     def refusals(self) -> Mapping[int, PeerRefused]:
         """The reasons that current members gave for rejecting us, after they authenticated."""
-        return {member: why for member, why in self._refusals.items() if member in self._links}
+        return {
+            member: reason for member, reason in self._refusals.items() if member in self._links
+        }
 
     async def open(self, sock: socket.socket) -> None:
         """Take ownership of a listening socket and start accepting connections."""
@@ -179,30 +189,30 @@ class Peers:
         self._links.clear()
         for task in leaving:
             task.cancel()
-        for connection in list(self._all):
+        for connection in list(self._connections):
             connection.abort()
         await asyncio.gather(*leaving, return_exceptions=True)
-        await self._places.close()
-        await asyncio.gather(*[connection.over for connection in self._all])
-        self._all.clear()
+        await self._resolver.close()
+        await asyncio.gather(*[connection.socket_closed for connection in self._connections])
+        self._connections.clear()
 
-    def meet(self, members: Mapping[int, tuple[str, str]]) -> None:
+    def set_members(self, members: Mapping[int, tuple[str, str]]) -> None:
         """Replace the set of members to stay connected to, given as ID -> (name, address)."""
         for member in list(self._links):
             link = self._links[member]
             if members.get(member) != (link.name, link.address):
-                self._drop(link)
+                self._remove_link(link)
         for member, (name, address) in members.items():
             if member not in self._links:
-                link = self._links[member] = _Link(member, name, address)
-                link.task = self._loop.create_task(self._keep(link))
-        for connection in list(self._all):
-            self._review(connection)
+                link = self._links[member] = _PeerLink(member, name, address)
+                link.task = self._loop.create_task(self._maintain_connection(link))
+        for connection in list(self._connections):
+            self._recheck_admission(connection)
 
     def send(self, to: int, data: bytes) -> bool:
         """Send a consensus message. Return False if not connected or the send buffer is full."""
-        way = self._ways.get(to)
-        return way is not None and way.send(data)
+        conn = self._send_conns.get(to)
+        return conn is not None and conn.send(data)
 
     async def call(self, to: int | str, method: str, params: Plain, seconds: float) -> Plain:
         """
@@ -219,31 +229,31 @@ class Peers:
             PeerRefused: The peer rejected the connection or the call.
             PeerTimeout: No response arrived, so the outcome is unknown.
         """
-        places = await self._resolve(to) if isinstance(to, str) else []
+        addresses = await self._resolve(to) if isinstance(to, str) else []
         try:
             async with asyncio.timeout(seconds):
                 if isinstance(to, str):
-                    return await self._call_address(to, places, method, params)
-                way = self._ways.get(to)
-                if way is None:
+                    return await self._call_address(to, addresses, method, params)
+                conn = self._send_conns.get(to)
+                if conn is None:
                     raise PeerUnreachable(f"no connection to cluster member {self._name_of(to)}")
-                return await way.call(method, params)
+                return await conn.call(method, params)
         except TimeoutError:
-            who = to if isinstance(to, str) else self._name_of(to)
+            source = to if isinstance(to, str) else self._name_of(to)
             raise PeerTimeout(
-                f"{who} did not respond to the {method} call within {seconds:g} s"
+                f"{source} did not respond to the {method} call within {seconds:g} s"
             ) from None
 
     # Callbacks from connections
 
-    def made(self, connection: PeerConnection) -> None:
+    def on_connection_made(self, connection: PeerConnection) -> None:
         """Track a connection until its socket is closed."""
-        self._all.add(connection)
-        connection.over.add_done_callback(lambda _: self._gone(connection))
+        self._connections.add(connection)
+        connection.socket_closed.add_done_callback(lambda _: self._untrack_connection(connection))
 
-    def admit(self, connection: PeerConnection) -> None:
+    def check_admission(self, connection: PeerConnection) -> None:
         """Check whether an authenticated peer may connect. Raise Refusal if it may not."""
-        peer, ours = connection.peer, connection.ours
+        peer, local = connection.peer, connection.local
         expected = self._expected.get(connection)
         if expected is not None and (peer.member, peer.name) != expected:
             member, name = expected
@@ -251,99 +261,115 @@ class Peers:
                 raise Refusal("no-member", f"{name} has not finished joining the cluster")
             raise Refusal(
                 "somebody-else",
-                f"{connection.where} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
+                f"{connection.address} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
                 f"{member:x}) was expected",
             )
-        if why := self._admits(peer):
-            raise Refusal("not-admitted", why)
-        if connection.purpose is Purpose.LINK and not connection.of_one_group:
-            if ours.is_member and peer.is_member:
+        if reason := self._rejection_reason(peer):
+            raise Refusal("not-admitted", reason)
+        if connection.purpose is ConnectionPurpose.LINK and not connection.is_same_cluster:
+            if local.is_member and peer.is_member:
                 raise Refusal(
                     "other-group",
-                    f"{peer.name} belongs to cluster {peer.group}, but {ours.name} belongs to "
-                    f"cluster {ours.group}",
+                    f"{peer.name} belongs to cluster {peer.cluster}, but {local.name} belongs to "
+                    f"cluster {local.cluster}",
                     "to move an instance to another cluster, stop it, remove raft/ from its "
                     "data_dir, and start it again",
                 )
             raise Refusal(
                 "no-member",
-                f"{(ours if peer.is_member else peer).name} has not joined the cluster yet",
+                f"{(local if peer.is_member else peer).name} has not joined the cluster yet",
             )
-        if self._is_second(connection):
-            raise self.copies.refuse(peer.name)
-        callers = sum(each.purpose is Purpose.CALLS and not each.dialled for each in self._all)
-        if not connection.dialled and connection.purpose is Purpose.CALLS and callers > CALLERS_MAX:
+        if self._is_duplicate_member(connection):
+            raise self.duplicates.refuse(peer.name)
+        callers = sum(
+            each.purpose is ConnectionPurpose.CALLS and not each.is_outbound
+            for each in self._connections
+        )
+        if (
+            not connection.is_outbound
+            and connection.purpose is ConnectionPurpose.CALLS
+            and callers > CALLERS_MAX
+        ):
             raise Refusal(
                 "busy",
                 "too many connections from instances that are not cluster members (limit "
                 f"{CALLERS_MAX})",
             )
 
-    def _is_second(self, connection: PeerConnection) -> bool:
+    def _is_duplicate_member(self, connection: PeerConnection) -> bool:
         """Return whether an inbound peer duplicates a member that is alive in another process."""
         link = self._links.get(connection.peer.member)
-        way = None if link is None or connection.dialled else link.connection
-        alive = way is not None and self._loop.time() - way.last_byte < 2 * PING
-        return alive and way is not None and way.boot != connection.boot
+        conn = None if link is None or connection.is_outbound else link.connection
+        alive = conn is not None and self._loop.time() - conn.last_byte_at < 2 * PING_INTERVAL_S
+        return alive and conn is not None and conn.boot_id != connection.boot_id
 
-    def opened(self, connection: PeerConnection) -> None:
+    def on_connection_open(self, connection: PeerConnection) -> None:
         """Start using a connection whose handshake has completed."""
         member = connection.peer.member
-        if connection.purpose is not Purpose.LINK:
+        if connection.purpose is not ConnectionPurpose.LINK:
             return
         link = self._links.get(member)
-        if connection.dialled:
+        if connection.is_outbound:
             self._refusals.pop(member, None)
             if link is not None:
                 link.connection = connection
-                if (answered := self._answered.get(member)) and answered.boot != connection.boot:
-                    answered.end()  # It restarted, or is a duplicate that is refused on retry.
+                if (inbound := self._inbound.get(member)) and inbound.boot_id != connection.boot_id:
+                    inbound.close()  # It restarted, or is a duplicate that is refused on retry.
                 log.info("connected to %s at %s", connection.peer.name, link.address)
         else:
-            before = self._answered.get(member)
-            self._answered[member] = connection
+            before = self._inbound.get(member)
+            self._inbound[member] = connection
             if before is not None:
-                before.end()  # The peer restarted, or noticed the failure first.
+                before.close()  # The peer restarted, or noticed the failure first.
             if link is not None and link.connection is None:
-                link.nudge.set()  # The peer is reachable again, so skip the backoff.
-        self._choose(member)
+                link.retry_now.set()  # The peer is reachable again, so skip the backoff.
+        self._select_send_connection(member)
 
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Deliver a message after checking its sender and recipient against the connection."""
-        if connection.purpose is not Purpose.LINK:
+        if connection.purpose is not ConnectionPurpose.LINK:
             raise BadMessageError(
                 "the peer violated the cluster protocol: it sent a Raft message on a connection "
                 "that is not used for replication"
             )
-        if ends_of(data) != (connection.peer.member, connection.ours.member):
+        if peek_sender_recipient(data) != (connection.peer.member, connection.local.member):
             raise BadMessageError(
                 "received a Raft message from a cluster member with the wrong sender or recipient"
             )
-        self._hear(connection.peer.member, data)
+        self._on_message(connection.peer.member, data)
 
-    def called(self, connection: PeerConnection, number: int, method: str, params: Plain) -> None:
-        if method not in OPEN_METHODS and not connection.of_one_group:
+    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: Plain) -> None:
+        if method not in OPEN_METHODS and not connection.is_same_cluster:
             detail = f"only cluster members may call {method}"
-            connection.fail_call(number, CallRefused("not-a-member", detail))
+            connection.send_call_error(call_id, CallRefused("not-a-member", detail))
         elif method not in self._methods:
-            detail = f"{connection.ours.name} does not support the call {method[:64]!r}"
-            connection.fail_call(number, CallRefused("unknown-method", detail))
-        elif self._running >= RUNNING_MAX:
-            detail = f"too many calls are in progress between cluster members (limit {RUNNING_MAX})"
-            connection.fail_call(number, CallRefused("busy", detail, "try again"))
+            detail = f"{connection.local.name} does not support the call {method[:64]!r}"
+            connection.send_call_error(call_id, CallRefused("unknown-method", detail))
+        elif self._running >= INBOUND_CALLS_MAX:
+            detail = (
+                "too many calls are in progress between cluster members "
+                f"(limit {INBOUND_CALLS_MAX})"
+            )
+            connection.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
-            task = self._start(self._run(connection, number, method, params))
-            task.add_done_callback(lambda done: self._ran(done, connection, number, method))
+            task = self._start_task(self._run_handler(connection, call_id, method, params))
+            task.add_done_callback(
+                lambda done: self._on_handler_done(done, connection, call_id, method)
+            )
 
-    def ended(self, connection: PeerConnection, reason: Refusal | None) -> None:
+    def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
         """Stop using a connection, and log and record the reason."""
         if reason is not None:
-            self._tell(connection, reason)
-            if reason.heard and connection.proved and connection.peer.member in self._links:
+            self._log_refusal(connection, reason)
+            if (
+                reason.from_peer
+                and connection.authenticated
+                and connection.peer.member in self._links
+            ):
                 why = PeerRefused(reason.code, reason.message, reason.hint)
                 self._refusals[connection.peer.member] = why
-        if not connection.greeted:
+        if not connection.is_peer_known:
             return
         member = connection.peer.member
         link = self._links.get(member)
@@ -351,48 +377,51 @@ class Peers:
             link.connection = None
             if reason is None:
                 log.info("the connection to cluster member %s was closed", link.name)
-        if self._answered.get(member) is connection:
-            del self._answered[member]
-        self._choose(member)
+        if self._inbound.get(member) is connection:
+            del self._inbound[member]
+        self._select_send_connection(member)
 
     # Outbound connections
 
-    async def _keep(self, link: _Link) -> None:
+    async def _maintain_connection(self, link: _PeerLink) -> None:
         """Maintain the connection to one member, reconnecting with exponential backoff."""
-        pause = RETRY_FIRST
+        backoff = RETRY_FIRST_S
         while True:
             try:
-                places, expected = await self._resolve(link.address), (link.member, link.name)
-                async with asyncio.timeout(DIAL_SECONDS):
-                    connection = await self._dial(link.address, places, Purpose.LINK, expected)
+                addresses, expected = await self._resolve(link.address), (link.member, link.name)
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    connection = await self._dial(
+                        link.address, addresses, ConnectionPurpose.LINK, expected
+                    )
             except TimeoutError:
-                self._cannot(link, f"{link.address}: no response")
+                self._log_unreachable(link, f"{link.address}: no response")
             except (PeerUnreachable, OperatorError) as error:
-                self._cannot(link, error.message)
+                self._log_unreachable(link, error.message)
             except PeerRefused:
-                pass  # `ended` has already logged the reason, if it was worth logging.
+                # `on_connection_closed` has already logged the reason, if it was worth logging.
+                pass
             except Exception:  # If this task died, the member would appear down forever.
                 log.exception("connecting to cluster member %s failed; this is a bug", link.name)
             else:
                 await asyncio.shield(connection.finished)
-                if connection.ended_at - connection.born >= STOOD:
-                    pause = RETRY_FIRST
-            link.nudge.clear()
+                if connection.closed_at - connection.created_at >= STABLE_AFTER_S:
+                    backoff = RETRY_FIRST_S
+            link.retry_now.clear()
             try:
-                async with asyncio.timeout(pause * self._rng.uniform(0.5, 1.0)):
-                    await link.nudge.wait()
+                async with asyncio.timeout(backoff * self._rng.uniform(0.5, 1.0)):
+                    await link.retry_now.wait()
             except TimeoutError:
-                pause = min(2 * pause, RETRY_MAX)
+                backoff = min(2 * backoff, RETRY_MAX_S)
 
     async def _dial(
         self,
         address: str,
-        places: Sequence[tuple[str, int]],
-        purpose: Purpose,
+        addresses: Sequence[tuple[str, int]],
+        purpose: ConnectionPurpose,
         expected: tuple[int, str] | None = None,
     ) -> PeerConnection:
         """
-        Try each resolved address in `places` until a handshake completes.
+        Try each resolved address in `addresses` until a handshake completes.
 
         `expected` is the member ID and name that the peer must have, if they are known.
 
@@ -400,47 +429,55 @@ class Peers:
             PeerUnreachable: No address accepted the connection.
             PeerRefused: Either side rejected the handshake.
         """
-        why = PeerUnreachable(f"{address} did not resolve to an address")
+        failure = PeerUnreachable(f"{address} did not resolve to an address")
         refused = True
-        for number, (host, port) in enumerate(places, 1):
-            connection = PeerConnection(self, Dialer(self._ourselves()), purpose, address)
+        for number, (host, port) in enumerate(addresses, 1):
+            connection = PeerConnection(
+                self, ClientHandshake(self._handshake_params()), purpose, address
+            )
             if expected is not None:
                 self._expected[connection] = expected
             try:
                 # Divide the timeout so that an unresponsive address leaves time for the rest. The
                 # last address gets all the remaining time.
-                share = None if number == len(places) else DIAL_SECONDS / len(places)
-                async with asyncio.timeout(share):
+                timeout = None if number == len(addresses) else CONNECT_TIMEOUT_S / len(addresses)
+                async with asyncio.timeout(timeout):
                     await self._connect(connection, host, port)
             except OSError as error:  # Includes TimeoutError.
-                unbelieved = isinstance(error, ssl.SSLCertVerificationError)
-                why = PeerUnreachable(f"{address}: {told_of_tls(error)}", there=unbelieved)
+                untrusted = isinstance(error, ssl.SSLCertVerificationError)
+                failure = PeerUnreachable(
+                    f"{address}: {describe_tls_error(error)}", tls_untrusted=untrusted
+                )
                 refused = refused and isinstance(error, ConnectionRefusedError)
                 if isinstance(error, ssl.SSLError):  # TLS errors need an operator, so log them.
-                    self._say(
-                        "tls", address, f"TLS handshake with {address} failed: {told_of_tls(error)}"
+                    self._log_once(
+                        "tls",
+                        address,
+                        f"TLS handshake with {address} failed: {describe_tls_error(error)}",
                     )
                 continue
-            if connection.state is State.OPEN:
+            if connection.state is ConnectionState.OPEN:
                 return connection
             reason = connection.reason
             if reason is not None:
                 raise PeerRefused(reason.code, reason.message, reason.hint)
-            believed = self._security.mode is Mode.CERTIFICATES
-            odd = (
+            uses_ca = self._security.mode is AuthMode.CERTIFICATES
+            detail = (
                 ""
-                if believed or connection.greeted
+                if uses_ca or connection.is_peer_known
                 else " without sending data: check whether it uses `cluster.tls`"
             )
-            why = PeerUnreachable(f"{address} closed the connection{odd}", there=believed)
+            failure = PeerUnreachable(
+                f"{address} closed the connection{detail}", tls_untrusted=uses_ca
+            )
             refused = False
         if refused and expected is not None:  # Every resolved address refused the connection.
-            self._refused(expected[0])
-        raise why
+            self._on_connection_refused(expected[0])
+        raise failure
 
-    def _refused(self, member: int) -> None:
+    def _on_connection_refused(self, member: int) -> None:
         """Report a member that refuses connections as gone, unless it is connected to us."""
-        if member not in self._ways:
+        if member not in self._send_conns:
             self._on_gone(member)
 
     async def _connect(self, connection: PeerConnection, host: str, port: int) -> None:
@@ -451,12 +488,12 @@ class Peers:
                 lambda: connection, host, port, ssl=self._security.contexts.client
             )
             connected = True
-            await asyncio.shield(connection.opening)
+            await asyncio.shield(connection.handshake_done)
         finally:
             if not connected:
-                connection.give_up()
+                connection.abandon_connect()
                 self._expected.pop(connection, None)
-            elif connection.state is State.GREETING:
+            elif connection.state is ConnectionState.HANDSHAKE:
                 connection.abort()
 
     async def _resolve(self, address: str) -> list[tuple[str, int]]:
@@ -467,8 +504,8 @@ class Peers:
             PeerUnreachable: The address cannot be resolved.
             OperatorError: The address is not loopback, and no authentication is configured.
         """
-        found = await self._places.of(address)
-        if self._security.mode is Mode.NONE and not all(is_loopback(host) for host, _ in found):
+        found = await self._resolver.resolve(address)
+        if self._security.mode is AuthMode.NONE and not all(is_loopback(host) for host, _ in found):
             raise OperatorError(
                 f"{address} is not a loopback address, and the cluster has neither TLS nor a "
                 "secret",
@@ -477,45 +514,45 @@ class Peers:
         return found
 
     async def _call_address(
-        self, address: str, places: Sequence[tuple[str, int]], method: str, params: Plain
+        self, address: str, addresses: Sequence[tuple[str, int]], method: str, params: Plain
     ) -> Plain:
-        connection = await self._dial(address, places, Purpose.CALLS)
+        connection = await self._dial(address, addresses, ConnectionPurpose.CALLS)
         try:
             return await connection.call(method, params)
         finally:
-            connection.end()
+            connection.close()
 
-    def _ourselves(self) -> Ourselves:
+    def _handshake_params(self) -> HandshakeParams:
         security, nonce = self._security, os.urandom(NONCE_BYTES)
-        return Ourselves(self._claim(), security.mode, security.secrets, self._boot, nonce)
+        return HandshakeParams(self._claim(), security.mode, security.secrets, self._boot_id, nonce)
 
-    def _answer_from(self, host: str, certificate: bytes) -> PeerConnection:
-        side = Answerer(self._ourselves(), certificate)
-        return PeerConnection(self, side, Purpose.LINK, host)
+    def _new_inbound_connection(self, host: str, certificate: bytes) -> PeerConnection:
+        handshake = ServerHandshake(self._handshake_params(), certificate)
+        return PeerConnection(self, handshake, ConnectionPurpose.LINK, host)
 
-    def _gone(self, connection: PeerConnection) -> None:
-        self._all.discard(connection)
+    def _untrack_connection(self, connection: PeerConnection) -> None:
+        self._connections.discard(connection)
         self._expected.pop(connection, None)
 
     # Inbound RPCs
 
-    async def _run(
-        self, connection: PeerConnection, number: int, method: str, params: Plain
+    async def _run_handler(
+        self, connection: PeerConnection, call_id: int, method: str, params: Plain
     ) -> None:
         try:
-            async with asyncio.timeout(RUNNING_SECONDS):
+            async with asyncio.timeout(HANDLER_TIMEOUT_S):
                 result = await self._methods[method](connection.peer, params)
         except CallRefused as refused:
-            connection.fail_call(number, refused)
+            connection.send_call_error(call_id, refused)
         except AccordError as error:
-            connection.fail_call(number, CallRefused("failed", error.message, error.hint))
+            connection.send_call_error(call_id, CallRefused("failed", error.message, error.hint))
         except TimeoutError:
-            connection.fail_call(number, CallRefused("slow", f"{method} timed out"))
+            connection.send_call_error(call_id, CallRefused("slow", f"{method} timed out"))
         else:
-            connection.answer(number, result)
+            connection.send_response(call_id, result)
 
-    def _ran(
-        self, done: asyncio.Task[None], connection: PeerConnection, number: int, method: str
+    def _on_handler_done(
+        self, done: asyncio.Task[None], connection: PeerConnection, call_id: int, method: str
     ) -> None:
         self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
@@ -524,8 +561,8 @@ class Peers:
                 method,
                 exc_info=bug,
             )
-            connection.fail_call(
-                number,
+            connection.send_call_error(
+                call_id,
                 CallRefused(
                     "bug", f"{method} failed; see the log of the member that handled the call"
                 ),
@@ -533,104 +570,110 @@ class Peers:
 
     # Connection monitoring
 
-    def _look(self) -> None:
+    def _check_connections(self) -> None:
         """Send pings and enforce timeouts. A pause of this process does not count as silence."""
         now = self._loop.time()
-        before, self._looked_at = self._looked_at, now
-        away = max(0.0, now - before - LOOK)
-        self._timer = self._loop.call_later(LOOK, self._look)
-        pings = now - self._pinged_at >= PING - LOOK / 2
+        before, self._checked_at = self._checked_at, now
+        paused_s = max(0.0, now - before - CHECK_INTERVAL_S)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_connections)
+        pings = now - self._pinged_at >= PING_INTERVAL_S - CHECK_INTERVAL_S / 2
         if pings:
             self._pinged_at = now
         claim = self._claim()
-        for connection in list(self._all):
-            if away > LOOK:
-                connection.last_byte = min(now, connection.last_byte + away)
-            if connection.state is State.CLOSED:
-                if now - connection.ended_at > LINGER:
+        for connection in list(self._connections):
+            if paused_s > CHECK_INTERVAL_S:
+                connection.last_byte_at = min(now, connection.last_byte_at + paused_s)
+            if connection.state is ConnectionState.CLOSED:
+                if now - connection.closed_at > LINGER_S:
                     connection.abort()
-            elif connection.state is State.OPEN:
-                if before < connection.born + STOOD <= now:
+            elif connection.state is ConnectionState.OPEN:
+                if before < connection.created_at + STABLE_AFTER_S <= now:
                     # An inbound peer may share its host with an unknown client, whose messages
                     # should stay suppressed. Reset the address only for outbound connections.
-                    self._forget_logged(connection.peer.name, connection.where * connection.dialled)
-                self._watch(connection, now, claim)
-                way = self._ways.get(connection.peer.member)
-                if pings and (connection.dialled or way is connection):
+                    self._forget_logged(
+                        connection.peer.name, connection.address * connection.is_outbound
+                    )
+                self._check_connection(connection, now, claim)
+                conn = self._send_conns.get(connection.peer.member)
+                if pings and (connection.is_outbound or conn is connection):
                     connection.ping()  # One ping and its pong show both ends to be alive.
 
-    def _watch(self, connection: PeerConnection, now: float, claim: Claim) -> None:
-        ours, name = connection.ours, connection.peer.name
-        if now - connection.last_byte > SILENCE:
-            self._say(
+    def _check_connection(
+        self, connection: PeerConnection, now: float, claim: PeerIdentity
+    ) -> None:
+        local, name = connection.local, connection.peer.name
+        if now - connection.last_byte_at > IDLE_TIMEOUT_S:
+            self._log_once(
                 "silent",
                 name,
-                f"{name} has been unresponsive for {now - connection.last_byte:.1f} s",
+                f"{name} has been unresponsive for {now - connection.last_byte_at:.1f} s",
             )
             connection.abort()
-        elif connection.stuck_for(now) > STUCK_SECONDS:
-            self._say("stuck", name, f"{name} is not reading the data sent to it")
+        elif connection.write_stall_s(now) > WRITE_STALL_TIMEOUT_S:
+            self._log_once("stuck", name, f"{name} is not reading the data sent to it")
             connection.abort()
-        elif (ours.group, ours.member) != (claim.group, claim.member) or (
+        elif (local.cluster, local.member) != (claim.cluster, claim.member) or (
             connection.secret is not None and connection.secret not in self._security.secrets
         ):
-            connection.end()  # Our ID or secret changed, so the dialer must reconnect.
+            connection.close()  # Our ID or secret changed, so the dialer must reconnect.
 
-    async def _watch_files(self) -> None:
+    async def _watch_certificates(self) -> None:
         """Reload changed certificate files periodically. Open connections are unaffected."""
-        bad = 0
+        failures = 0
         while True:
-            await asyncio.sleep(FILES_EVERY)
+            await asyncio.sleep(CERT_CHECK_INTERVAL_S)
             try:
                 changed = await asyncio.to_thread(self._security.reload)
             except OperatorError as error:
-                bad += 1
-                if bad == FILES_LOOKS:  # Earlier failures may be due to a replacement in progress.
+                failures += 1
+                if (
+                    failures == CERT_FAILURES_MAX
+                ):  # Earlier failures may be due to a replacement in progress.
                     log.warning(
                         "cannot reload the cluster certificates; keeping the previous ones: %s",
-                        error.brief,
+                        error.summary,
                     )
                 continue
-            bad = 0
+            failures = 0
             if changed:
                 log.info("reloaded the cluster certificates")
 
-    def _review(self, connection: PeerConnection) -> None:
+    def _recheck_admission(self, connection: PeerConnection) -> None:
         """Repeat the admission check for a connection after a membership change."""
-        if connection.proved and (why := self._admits(connection.peer)):
-            connection.refuse(Refusal("not-admitted", why))
+        if connection.authenticated and (reason := self._rejection_reason(connection.peer)):
+            connection.refuse(Refusal("not-admitted", reason))
 
     # Helpers
 
-    def _choose(self, member: int) -> None:
+    def _select_send_connection(self, member: int) -> None:
         """Select the connection for sending to a member, preferring the outbound one."""
         link = self._links.get(member)
-        way = None if link is None else link.connection
-        way = way or self._answered.get(member)
-        if way is None or way.state is not State.OPEN:
-            self._ways.pop(member, None)
+        conn = None if link is None else link.connection
+        conn = conn or self._inbound.get(member)
+        if conn is None or conn.state is not ConnectionState.OPEN:
+            self._send_conns.pop(member, None)
         else:
-            self._ways[member] = way
+            self._send_conns[member] = conn
 
-    def _drop(self, link: _Link) -> None:
+    def _remove_link(self, link: _PeerLink) -> None:
         del self._links[link.member]
         if link.task is not None:
             self._tasks.add(link.task)
             link.task.add_done_callback(self._tasks.discard)
             link.task.cancel()
         if link.connection is not None:
-            link.connection.end()
+            link.connection.close()
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _standing(self, member: int, way: PeerConnection) -> PeerStanding:
-        other = self._answered.get(member)
-        heard = max(way.last_heard_at, other.last_heard_at if other is not None else 0.0)
-        return PeerStanding(way.peer.name, heard)
+    def _peer_info(self, member: int, conn: PeerConnection) -> ConnectedPeer:
+        other = self._inbound.get(member)
+        last_contact = max(conn.last_contact, other.last_contact if other is not None else 0.0)
+        return ConnectedPeer(conn.peer.name, last_contact)
 
     def _name_of(self, member: int) -> str:
         link = self._links.get(member)
@@ -638,30 +681,35 @@ class Peers:
 
     # Logging, once per cause and peer
 
-    def _cannot(self, link: _Link, why: str) -> None:
-        self._say("unreachable", link.name, f"cannot reach {link.name}: {why}")
+    def _log_unreachable(self, link: _PeerLink, reason: str) -> None:
+        self._log_once("unreachable", link.name, f"cannot reach {link.name}: {reason}")
 
-    def _tell(self, connection: PeerConnection, reason: Refusal) -> None:
+    def _log_refusal(self, connection: PeerConnection, reason: Refusal) -> None:
         if reason.code == "no-member":
             return
         # Never deduplicate by an unauthenticated name, because a client can invent any number.
-        said = connection.peer.name if connection.greeted else ""
-        who = said if connection.proved else connection.where
-        shown = who if who == said or not said else f"{who}, which claims to be {said}"
-        text = (
-            f"{shown} {'rejects this instance' if reason.heard else 'is refused'}: {reason.message}"
+        claimed = connection.peer.name if connection.is_peer_known else ""
+        source = claimed if connection.authenticated else connection.address
+        label = (
+            source
+            if source == claimed or not claimed
+            else f"{source}, which claims to be {claimed}"
         )
-        self._say(reason.code, who, text + (f" ({reason.hint})" if reason.hint else ""))
+        text = (
+            f"{label} "
+            f"{'rejects this instance' if reason.from_peer else 'is refused'}: {reason.message}"
+        )
+        self._log_once(reason.code, source, text + (f" ({reason.hint})" if reason.hint else ""))
 
-    def _say(self, cause: str, who: str, text: str) -> None:
-        if (cause, who) in self._logged:
+    def _log_once(self, cause: str, source: str, text: str) -> None:
+        if (cause, source) in self._logged:
             return
         if len(self._logged) >= LOGGED_MAX:
             del self._logged[next(iter(self._logged))]
-        self._logged[cause, who] = None
+        self._logged[cause, source] = None
         log.warning("%s", text)
 
-    def _forget_logged(self, *who: str) -> None:
-        """Allow messages about `who` to be logged again, once its connection is stable."""
-        for key in [key for key in self._logged if key[1] in who]:
+    def _forget_logged(self, *source: str) -> None:
+        """Allow messages about `source` to be logged again, once its connection is stable."""
+        for key in [key for key in self._logged if key[1] in source]:
             del self._logged[key]

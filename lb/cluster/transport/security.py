@@ -19,16 +19,22 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from lb.cluster.transport.handshake import Mode
-from lb.config.certificates import BadCertificateError, Bundle, Pair, read_bundle, read_pair
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.transport.handshake import AuthMode
+from lb.config.certificates import (
+    BadCertificateError,
+    CaBundle,
+    CertKeyPair,
+    read_ca_bundle,
+    read_cert_and_key,
+)
+from lb.config.schema import Cluster as GroupConfig
 from lb.errors import OperatorError
-from lb.net.tls import load_pair, new_context
+from lb.net.tls import load_cert_and_key, new_context
 
 SECRETS_MAX: Final = 2
-_UNVOUCHED: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
+_SELF_SIGNED_CODES: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
 _NO_MEMBER: Final = "the peer does not support TLS 1.3, so it is not a cluster member"
-_WORDS: Final = {  # Keyed by OpenSSL reason string.
+_TLS_ERROR_TEXTS: Final = {  # Keyed by OpenSSL reason string.
     "UNVOUCHED": "the peer's certificate is from an untrusted CA: check its `cluster.tls`",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
         "the peer sent no certificate: check that it has `cluster.tls` set"
@@ -51,13 +57,13 @@ class TlsFiles:
     key: str
     ca: str
 
-    def read(self) -> tuple[Pair, Bundle]:
+    def read(self) -> tuple[CertKeyPair, CaBundle]:
         """Load the files. Raise OperatorError if they are unusable."""
-        return read_pair(self.cert, self.key), read_bundle(self.ca)
+        return read_cert_and_key(self.cert, self.key), read_ca_bundle(self.ca)
 
 
 @dataclass(frozen=True, slots=True)
-class Contexts:
+class TlsContexts:
     """The TLS contexts, and the fingerprint of the certificate that `server` presents."""
 
     server: ssl.SSLContext
@@ -66,36 +72,39 @@ class Contexts:
 
 
 @dataclass(slots=True)
-class Security:
+class PeerCredentials:
     """
     The credentials for peer connections, created by `none`, `secret` or `tls`.
 
-    `reload` and `adopt` update them for future handshakes. Changing the mode requires a restart.
+    `reload` and `update_from` update them for future handshakes. Changing the mode requires a
+    restart.
     """
 
-    mode: Mode
-    contexts: Contexts = field(repr=False)
+    mode: AuthMode
+    contexts: TlsContexts = field(repr=False)
     secrets: tuple[bytes, ...] = field(default=(b"",), repr=False)
     files: TlsFiles | None = None
-    _read: tuple[Pair, Bundle] | None = field(default=None, repr=False)
+    _loaded: tuple[CertKeyPair, CaBundle] | None = field(default=None, repr=False)
 
     @classmethod
-    def none(cls) -> Security:
+    def none(cls) -> PeerCredentials:
         """Use no authentication, which restricts connections to loopback."""
-        return cls(Mode.NONE, _drawn())
+        return cls(AuthMode.NONE, _self_signed_contexts())
 
     @classmethod
-    def secret(cls, secrets: tuple[bytes, ...]) -> Security:
+    def secret(cls, secrets: tuple[bytes, ...]) -> PeerCredentials:
         """Use a shared secret, or two during rotation. Outbound handshakes use the first."""
-        _judge(secrets)
-        return cls(Mode.SECRET, _drawn(), secrets)
+        _validate_secrets(secrets)
+        return cls(AuthMode.SECRET, _self_signed_contexts(), secrets)
 
     @classmethod
-    def tls(cls, cert: str, key: str, ca: str) -> Security:
+    def tls(cls, cert: str, key: str, ca: str) -> PeerCredentials:
         """Use mutual TLS with the cluster CA. Raise OperatorError if the files are unusable."""
         files = TlsFiles(cert, key, ca)
-        read = files.read()
-        return cls(Mode.CERTIFICATES, _vouched_for(*read), files=files, _read=read)
+        loaded = files.read()
+        return cls(
+            AuthMode.CERTIFICATES, _mutual_tls_contexts(*loaded), files=files, _loaded=loaded
+        )
 
     def reload(self) -> bool:
         """
@@ -104,12 +113,12 @@ class Security:
         Raises:
             OperatorError: The files are unusable. The previous certificates stay in use.
         """
-        if self.files is None or (read := self.files.read()) == self._read:
+        if self.files is None or (loaded := self.files.read()) == self._loaded:
             return False
-        self.contexts, self._read = _vouched_for(*read), read
+        self.contexts, self._loaded = _mutual_tls_contexts(*loaded), loaded
         return True
 
-    def adopt(self, other: Security) -> None:
+    def update_from(self, other: PeerCredentials) -> None:
         """Switch to the credentials of a new config. Raise OperatorError if the mode differs."""
         if other.mode is not self.mode:
             raise OperatorError(
@@ -117,16 +126,16 @@ class Security:
                 "restart",
                 "restart the instances one after another",
             )
-        self.secrets, self.files, self._read = other.secrets, other.files, other._read
+        self.secrets, self.files, self._loaded = other.secrets, other.files, other._loaded
         self.contexts = other.contexts
 
 
-def fingerprint_of(certificate: bytes) -> bytes:
+def cert_fingerprint(certificate: bytes) -> bytes:
     """Return the SHA-256 fingerprint of a DER-encoded certificate, for channel binding."""
     return sha256(certificate).digest()
 
 
-def names_of(certificate: dict[str, Any]) -> tuple[str, ...]:
+def cert_names(certificate: dict[str, Any]) -> tuple[str, ...]:
     """Return the common name and DNS subject alternative names of a verified certificate."""
     common = [
         value
@@ -138,7 +147,7 @@ def names_of(certificate: dict[str, Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*common, *others]))
 
 
-def _judge(secrets: tuple[bytes, ...]) -> None:
+def _validate_secrets(secrets: tuple[bytes, ...]) -> None:
     if not secrets or not all(secrets):
         raise OperatorError(
             "the cluster secret is empty", "generate one with `openssl rand -hex 32`"
@@ -150,7 +159,7 @@ def _judge(secrets: tuple[bytes, ...]) -> None:
         )
 
 
-def _drawn() -> Contexts:
+def _self_signed_contexts() -> TlsContexts:
     """
     Create TLS contexts with an ephemeral self-signed certificate.
 
@@ -158,11 +167,11 @@ def _drawn() -> Contexts:
     and its validity period is not checked.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    whose = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "accord member")])
-    made = (
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "accord member")])
+    cert = (
         x509.CertificateBuilder()
-        .subject_name(whose)
-        .issuer_name(whose)
+        .subject_name(subject)
+        .issuer_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
@@ -170,30 +179,36 @@ def _drawn() -> Contexts:
         .sign(key, hashes.SHA256())
     )
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    server, client = _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
-    load_pair(server, made.public_bytes(Encoding.PEM) + secret)
-    return Contexts(server, client, fingerprint_of(made.public_bytes(Encoding.DER)))
+    server, client = (
+        _new_tls_context(ssl.PROTOCOL_TLS_SERVER),
+        _new_tls_context(ssl.PROTOCOL_TLS_CLIENT),
+    )
+    load_cert_and_key(server, cert.public_bytes(Encoding.PEM) + secret)
+    return TlsContexts(server, client, cert_fingerprint(cert.public_bytes(Encoding.DER)))
 
 
-def _vouched_for(pair: Pair, authority: Bundle) -> Contexts:
+def _mutual_tls_contexts(pair: CertKeyPair, ca: CaBundle) -> TlsContexts:
     """Create mutual TLS contexts that present `pair` and trust only the cluster CA."""
-    server, client = _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
+    server, client = (
+        _new_tls_context(ssl.PROTOCOL_TLS_SERVER),
+        _new_tls_context(ssl.PROTOCOL_TLS_CLIENT),
+    )
     try:
         for context in (server, client):
             # These contexts do not load the system's CA certificates.
-            context.load_verify_locations(cadata=authority.pem.decode())
-            load_pair(context, pair.pem)
+            context.load_verify_locations(cadata=ca.pem.decode())
+            load_cert_and_key(context, pair.pem)
             context.verify_mode = ssl.CERT_REQUIRED
     except ssl.SSLError as error:
         raise BadCertificateError(f"cluster TLS error: {error.reason or error}") from None
-    shown = x509.load_pem_x509_certificate(pair.pem).public_bytes(Encoding.DER)
-    return Contexts(server, client, fingerprint_of(shown))
+    der = x509.load_pem_x509_certificate(pair.pem).public_bytes(Encoding.DER)
+    return TlsContexts(server, client, cert_fingerprint(der))
 
 
-def _context(side: int) -> ssl.SSLContext:
+def _new_tls_context(side: int) -> ssl.SSLContext:
     context = new_context(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Member names are not host names: see `names_of`.
+    context.check_hostname = False  # Member names are not host names: see `cert_names`.
     context.verify_mode = ssl.CERT_NONE
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # Disable resumption, so that certificates are always presented.
@@ -201,19 +216,21 @@ def _context(side: int) -> ssl.SSLContext:
     return context
 
 
-def told_of_tls(error: OSError) -> str:
+def describe_tls_error(error: OSError) -> str:
     """Describe a connection or TLS error, in plain language for the known cases."""
     reason = getattr(error, "reason", None) or ""
-    if getattr(error, "verify_code", 0) in _UNVOUCHED:
+    if getattr(error, "verify_code", 0) in _SELF_SIGNED_CODES:
         reason = "UNVOUCHED"
-    unsaid = "no response" if isinstance(error, TimeoutError) else "the connection was interrupted"
-    return _WORDS.get(reason) or error.strerror or str(error) or unsaid
+    fallback = (
+        "no response" if isinstance(error, TimeoutError) else "the connection was interrupted"
+    )
+    return _TLS_ERROR_TEXTS.get(reason) or error.strerror or str(error) or fallback
 
 
-def security_of(config: GroupConfig) -> Security:
+def load_credentials(config: GroupConfig) -> PeerCredentials:
     """Return the credentials that `config` specifies. Raise OperatorError if they are unusable."""
     if config.tls is not None:
-        return Security.tls(config.tls.cert, config.tls.key, config.tls.ca)
+        return PeerCredentials.tls(config.tls.cert, config.tls.key, config.tls.ca)
     if config.secret:
-        return Security.secret(tuple(secret.encode() for secret in config.secret))
-    return Security.none()
+        return PeerCredentials.secret(tuple(secret.encode() for secret in config.secret))
+    return PeerCredentials.none()

@@ -26,16 +26,16 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lb.config.schema import Config
-from lb.errors import reason_of
-from lb.ipc.worker_config import ordered_names
-from lb.storage.atomic_file import Disk, UnsettledError
+from lb.errors import error_reason
+from lb.ipc.worker_config import acme_cert_paths
+from lb.storage.atomic_file import Disk, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 
 log = logging.getLogger(__name__)
 
 SALT: Final = b"accord acme 1"
-COST: Final = 2**15  # scrypt N. With r=8 it needs 32 MiB.
-TIMES: Final = 3  # scrypt p. A derivation takes about 0.25 s.
+SCRYPT_N: Final = 2**15  # scrypt N. With r=8 it needs 32 MiB.
+SCRYPT_P: Final = 3  # scrypt p. A derivation takes about 0.25 s.
 MEMORY_MAX: Final = 64 << 20
 # Order of the P-256 curve.
 CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -43,63 +43,68 @@ NONCE_BYTES: Final = 12
 SEEDS_MAX: Final = 4  # Cache size: covers the active config and a candidate that may be rejected.
 
 
-class Account:
+class AcmeAccount:
     """The keys derived from one seed. The constructor blocks while scrypt runs."""
 
     def __init__(self, seed: bytes) -> None:
-        root = hashlib.scrypt(seed, salt=SALT, n=COST, r=8, p=TIMES, maxmem=MEMORY_MAX)
+        root = hashlib.scrypt(seed, salt=SALT, n=SCRYPT_N, r=8, p=SCRYPT_P, maxmem=MEMORY_MAX)
         # 64 extra bits make the modulo bias negligible (FIPS 186-5 A.2.1).
-        number = int.from_bytes(_expand(root, b"account key", 40)) % (CURVE_ORDER - 1) + 1
+        number = int.from_bytes(_hkdf_expand(root, b"account key", 40)) % (CURVE_ORDER - 1) + 1
         key = ec.derive_private_key(number, ec.SECP256R1())
         point = key.public_key().public_numbers()
-        jwk = {"crv": "P-256", "kty": "EC", "x": _number(point.x), "y": _number(point.y)}
+        jwk = {
+            "crv": "P-256",
+            "kty": "EC",
+            "x": _encode_coordinate(point.x),
+            "y": _encode_coordinate(point.y),
+        }
         text = json.dumps(jwk, separators=(",", ":"), sort_keys=True)  # RFC 7638
-        self.thumbprint = _base64(hashlib.sha256(text.encode()).digest())
+        self.thumbprint = _base64url(hashlib.sha256(text.encode()).digest())
         self.pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
-        self._cipher = AESGCM(_expand(root, b"certificates", 32))
+        self._cipher = AESGCM(_hkdf_expand(root, b"certificates", 32))
 
     def encrypt(self, content: bytes, name: str) -> str:
         """Encrypt `content` for other members, with the hostname `name` as associated data."""
         nonce = os.urandom(NONCE_BYTES)
-        return _base64(nonce + self._cipher.encrypt(nonce, content, name.encode()))
+        return _base64url(nonce + self._cipher.encrypt(nonce, content, name.encode()))
 
     def decrypt(self, text: str, name: str) -> bytes | None:
         """Decrypt the result of `encrypt`. Return None if the secret or the hostname differs."""
         try:
-            octets = base64.urlsafe_b64decode(text + "==")
-            return self._cipher.decrypt(octets[:NONCE_BYTES], octets[NONCE_BYTES:], name.encode())
+            data = base64.urlsafe_b64decode(text + "==")
+            return self._cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], name.encode())
         except (ValueError, InvalidTag):
             return None
 
 
-def account_of(config: Config) -> Account | None:
+def acme_account_for(config: Config) -> AcmeAccount | None:
     """
     Return the config's ACME account, or None if it uses no ACME or no secret is available.
 
     The first call for a secret blocks. The result is then cached.
     """
-    ordered = ordered_names(config)
+    ordered = acme_cert_paths(config)
     if not ordered:
         return None
     if config.acme.secret:
-        return _made_of(config.acme.secret.encode())
+        return _cached_account(config.acme.secret.encode())
     if config.cluster is not None:
-        return _made_of(config.cluster.secret[0].encode()) if config.cluster.secret else None
-    folder = os.path.dirname(next(iter(ordered.values()))[0])
+        return _cached_account(config.cluster.secret[0].encode()) if config.cluster.secret else None
+    directory = os.path.dirname(next(iter(ordered.values()))[0])
     try:
-        return _made_of(_own_seed(folder))
-    except (OSError, UnsettledError) as error:
-        log.error("cannot request ACME certificates: %s: %s", folder, reason_of(error))
+        return _cached_account(_load_or_create_seed(directory))
+    except (OSError, NotDurableError) as error:
+        log.error("cannot request ACME certificates: %s: %s", directory, error_reason(error))
         return None
 
 
-_made_of = lru_cache(maxsize=SEEDS_MAX)(Account)
+_cached_account = lru_cache(maxsize=SEEDS_MAX)(AcmeAccount)
 
 
 @lru_cache(maxsize=SEEDS_MAX)
-def _own_seed(folder: str) -> bytes:
+def _load_or_create_seed(directory: str) -> bytes:
     """Return the secret of a standalone instance, generating and storing it on first use."""
-    path, disk = Path(folder, "account.secret"), Disk()
+    path, disk = Path(directory, "account.secret"), Disk()
     path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
     seed = disk.read(path)
     if not seed:
@@ -108,13 +113,13 @@ def _own_seed(folder: str) -> bytes:
     return seed
 
 
-def _expand(root: bytes, purpose: bytes, length: int) -> bytes:
+def _hkdf_expand(root: bytes, purpose: bytes, length: int) -> bytes:
     return HKDFExpand(hashes.SHA256(), length, purpose).derive(root)
 
 
-def _number(value: int) -> str:
-    return _base64(value.to_bytes(32))
+def _encode_coordinate(value: int) -> str:
+    return _base64url(value.to_bytes(32))
 
 
-def _base64(octets: bytes) -> str:
-    return base64.urlsafe_b64encode(octets).rstrip(b"=").decode()
+def _base64url(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()

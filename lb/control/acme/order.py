@@ -37,58 +37,58 @@ from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
-from lb.errors import reason_of
+from lb.errors import error_reason
 
-ORDER_SECONDS_MAX: Final = 150
-ANSWER_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
-REQUEST_SECONDS_MAX: Final = 15  # Inactivity timeout, after which the request is retried.
-POLL_SECONDS_MAX: Final = 3  # Between two polls of an order, whatever Retry-After says.
-RETRY_PAUSES_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
+ORDER_TIMEOUT_S: Final = 150
+RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
+REQUEST_TIMEOUT_S: Final = 15  # Inactivity timeout, after which the request is retried.
+POLL_MAX_S: Final = 3  # Between two polls of an order, whatever Retry-After says.
+RETRY_DELAYS_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
-FINAL_PAUSES_S: Final = (*RETRY_PAUSES_S, *[4.0] * 7)
+FINALIZE_DELAYS_S: Final = (*RETRY_DELAYS_S, *[4.0] * 7)
 BAD_NONCES_MAX: Final = 20  # Per request. Each is retried immediately (RFC 8555, section 6.5).
 TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
 
 
-class Bounded(HTTPAdapter):
+class SizeLimitedAdapter(HTTPAdapter):
     """An HTTP adapter that limits the size of a response body after decompression."""
 
-    def send(self, request: PreparedRequest, *args: Any, **more: Any) -> Response:
+    def send(self, request: PreparedRequest, *args: Any, **kwargs: Any) -> Response:
         """Send a request, and return the response with its body fully read."""
-        answer = super().send(request, *args, **more)
+        response = super().send(request, *args, **kwargs)
         body = b""
-        for piece in answer.iter_content(1 << 16):
-            body += piece
-            if len(body) > ANSWER_BYTES_MAX:
-                answer.close()
-                raise RequestException(f"the response is larger than {ANSWER_BYTES_MAX} bytes")
-        answer._content = body
-        return answer
+        for chunk in response.iter_content(1 << 16):
+            body += chunk
+            if len(body) > RESPONSE_BYTES_MAX:
+                response.close()
+                raise RequestException(f"the response is larger than {RESPONSE_BYTES_MAX} bytes")
+        response._content = body
+        return response
 
 
 class UnavailableError(errors.Error):
     """The response reports a fault of the CA or a proxy in front of it, not of the order."""
 
 
-class Retrying(client.ClientNetwork):
-    """Retries requests after transient errors. `repeated` is True if the last one was retried."""
+class RetryingNetwork(client.ClientNetwork):
+    """Retries requests after transient errors. `retried` is True if the last one was retried."""
 
-    pauses: tuple[float, ...] = RETRY_PAUSES_S
-    repeated = False
+    delays: tuple[float, ...] = RETRY_DELAYS_S
+    retried = False
 
-    def get(self, *args: Any, **more: Any) -> Response:
+    def get(self, *args: Any, **kwargs: Any) -> Response:
         """Send a GET request."""
         send = super().get
-        return self._retry(lambda: send(*args, **more))
+        return self._retry(lambda: send(*args, **kwargs))
 
-    def post(self, *args: Any, **more: Any) -> Response:
+    def post(self, *args: Any, **kwargs: Any) -> Response:
         """Send a POST request; each attempt is signed with a new nonce."""
         send = super().post
-        return self._retry(lambda: send(*args, **more))
+        return self._retry(lambda: send(*args, **kwargs))
 
     def _retry(self, send: Callable[[], Response]) -> Response:
-        pauses, nonces = list(self.pauses), BAD_NONCES_MAX
-        self.repeated = False
+        pauses, nonces = list(self.delays), BAD_NONCES_MAX
+        self.retried = False
         while True:
             try:
                 return send()
@@ -98,7 +98,7 @@ class Retrying(client.ClientNetwork):
                     continue
                 if not pauses or not is_transient(error) or isinstance(error, errors.TimeoutError):
                     raise
-            self.repeated = True
+            self.retried = True
             time.sleep(pauses.pop(0))
 
     @classmethod
@@ -115,24 +115,24 @@ class Retrying(client.ClientNetwork):
             checked = super()._check_response(response, content_type)
         except errors.Error as error:
             if transient or response.ok:
-                raise UnavailableError(in_words(error)) from None
+                raise UnavailableError(format_error(error)) from None
             raise
         except (AttributeError, TypeError):  # The body is JSON, but no problem document.
             kind = UnavailableError if transient else errors.Error
-            raise kind(in_words(errors.ClientError(response))) from None
+            raise kind(format_error(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
         if is_page and response.content.lstrip().startswith(b"<"):
             raise UnavailableError("the CA returned a web page instead of an ACME response")
         return checked
 
 
-class Polling(client.ClientV2):
+class PollingClient(client.ClientV2):
     """Keeps polling an order: the library would sleep for as long as Retry-After says."""
 
     @classmethod
     def retry_after(cls, response: Response, default: int) -> datetime:
         """Return when to poll next."""
-        latest = datetime.now() + timedelta(seconds=POLL_SECONDS_MAX)
+        latest = datetime.now() + timedelta(seconds=POLL_MAX_S)
         try:
             return min(super().retry_after(response, default), latest)
         except OverflowError:
@@ -145,11 +145,11 @@ def is_transient(error: Exception) -> bool:
         case errors.IssuanceError():
             return is_transient(error.error)
         case errors.ValidationError():
-            return all(map(is_transient, _problems(error)))
+            return all(map(is_transient, _challenge_errors(error)))
         case messages.Error():
             return error.code in TRANSIENT_CODES
         case exceptions.ConnectionError():
-            return not isinstance(_root(error), ssl.SSLCertVerificationError)
+            return not isinstance(_root_cause(error), ssl.SSLCertVerificationError)
         case _:
             return isinstance(error, _TRANSIENT)
 
@@ -166,56 +166,58 @@ _TRANSIENT: Final = (
 )
 
 
-def order(question: dict[str, Any]) -> dict[str, str]:
+def order_certificate(request: dict[str, Any]) -> dict[str, str]:
     """Place the order, and return the certificate, its chain and its key under `pem`."""
-    signer = JWKEC(key=load_pem_private_key(question["account"].encode(), None))
-    net = Retrying(
+    signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
+    net = RetryingNetwork(
         signer,
         alg=ES256,
-        verify_ssl=question["ca"] or True,
+        verify_ssl=request["ca"] or True,
         user_agent=f"accord-lb/{__version__}",
-        timeout=REQUEST_SECONDS_MAX,
+        timeout=REQUEST_TIMEOUT_S,
     )
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
-    net.session.mount("https://", Bounded())
-    authority = Polling(Polling.get_directory(question["directory"], net), net)
-    _enter(authority, signer, question)
+    net.session.mount("https://", SizeLimitedAdapter())
+    ca = PollingClient(PollingClient.get_directory(request["directory"], net), net)
+    _register_account(ca, signer, request)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
-    placed = authority.new_order(make_csr(key, [question["name"]]))
+    placed = ca.new_order(make_csr(key, [request["name"]]))
     for each in placed.authorizations:
         if each.body.status == messages.STATUS_PENDING:
-            ways = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
-            if not ways:
+            http01 = [
+                one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)
+            ]
+            if not http01:
                 raise errors.Error(
                     "the CA does not offer the HTTP-01 challenge, the only type that Accord "
                     "supports"
                 )
-            with _ignoring_out_of_turn(net):
-                authority.answer_challenge(ways[0], ways[0].response(signer))
-    until = datetime.now() + timedelta(seconds=ORDER_SECONDS_MAX)
-    placed = authority.poll_authorizations(placed, until)
-    net.pauses = FINAL_PAUSES_S
-    with _ignoring_out_of_turn(net):
-        authority.begin_finalization(placed)
-    done = authority.poll_finalization(placed, until)
-    return {"pem": f"{_judged(done.fullchain_pem, key, question['name'])}{key.decode()}"}
+            with _ignore_out_of_order(net):
+                ca.answer_challenge(http01[0], http01[0].response(signer))
+    until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
+    placed = ca.poll_authorizations(placed, until)
+    net.delays = FINALIZE_DELAYS_S
+    with _ignore_out_of_order(net):
+        ca.begin_finalization(placed)
+    done = ca.poll_finalization(placed, until)
+    return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
 
 
 @contextmanager
-def _ignoring_out_of_turn(net: Retrying) -> Iterator[None]:
+def _ignore_out_of_order(net: RetryingNetwork) -> Iterator[None]:
     """Ignore the CA's error that a step is out of order. The next poll shows the real state."""
     try:
         yield
     except messages.Error as error:
         # If only the response was lost, the CA has already acted on the first attempt.
-        if error.code != "orderNotReady" and not (net.repeated and error.code == "malformed"):
+        if error.code != "orderNotReady" and not (net.retried and error.code == "malformed"):
             raise
 
 
-def _judged(chain: str, key: bytes, name: str) -> str:
+def _validate_chain(chain: str, key: bytes, name: str) -> str:
     """Return the chain if it matches the hostname and key, since it may replace a valid one."""
     try:
         found = x509.load_pem_x509_certificates(chain.encode())
@@ -229,73 +231,73 @@ def _judged(chain: str, key: bytes, name: str) -> str:
     return "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
 
 
-def _enter(authority: client.ClientV2, signer: JWKEC, question: dict[str, Any]) -> None:
+def _register_account(ca: client.ClientV2, signer: JWKEC, request: dict[str, Any]) -> None:
     """Register the account, or use the existing one: any member may have registered it."""
     binding = None
-    if question["eab_id"]:
+    if request["eab_id"]:
         binding = messages.ExternalAccountBinding.from_data(
-            signer.public_key(), question["eab_id"], question["eab_key"], authority.directory
+            signer.public_key(), request["eab_id"], request["eab_key"], ca.directory
         )
     ours = messages.NewRegistration.from_data(
-        email=question["email"], external_account_binding=binding, terms_of_service_agreed=True
+        email=request["email"], external_account_binding=binding, terms_of_service_agreed=True
     )
     try:
-        authority.new_account(ours)
+        ca.new_account(ours)
     except errors.ConflictError as known:
         found = messages.RegistrationResource(uri=known.location, body=messages.Registration())
-        authority.net.account = found
+        ca.net.account = found
 
 
-def in_words(error: Exception) -> str:
+def format_error(error: Exception) -> str:
     """Describe an error, using the CA's own message if there is one."""
     if isinstance(error, errors.IssuanceError):
         error = error.error
     match error:
         case errors.ValidationError():
-            return "; ".join(map(in_words, _problems(error)))
+            return "; ".join(map(format_error, _challenge_errors(error)))
         case messages.Error():
             return f"{error.detail or error.description} ({error.code or error.typ})"
         case RequestException():
-            return f"cannot reach the CA: {reason_of(_root(error))}"
-        case errors.ClientError(args=[Response() as answer, *_]):
-            return f"the CA returned {answer.status_code} {answer.reason}".rstrip()
+            return f"cannot reach the CA: {error_reason(_root_cause(error))}"
+        case errors.ClientError(args=[Response() as response, *_]):
+            return f"the CA returned {response.status_code} {response.reason}".rstrip()
         case errors.TimeoutError():
-            return f"the CA did not complete the order within {ORDER_SECONDS_MAX} s"
+            return f"the CA did not complete the order within {ORDER_TIMEOUT_S} s"
         case _:
             return str(error) or type(error).__name__
 
 
-def _problems(error: errors.ValidationError) -> list[messages.Error]:
+def _challenge_errors(error: errors.ValidationError) -> list[messages.Error]:
     bodies = [each.body for each in error.failed_authzrs]
     return [one.error for body in bodies for one in body.challenges if one.error]
 
 
-def _root(error: BaseException) -> BaseException:
+def _root_cause(error: BaseException) -> BaseException:
     """Return the root cause, because the wrapping exceptions describe it by class names."""
     while error.__context__ is not None:
         error = error.__context__
     return error
 
 
-def outcome(question: dict[str, Any]) -> dict[str, str]:
+def run_order(request: dict[str, Any]) -> dict[str, str]:
     """Order; return `pem`, or the reason for the failure as `transient`, `refused` or `error`."""
     try:
-        return order(question)
+        return order_certificate(request)
     except (errors.Error, DeserializationError, ValueError, OSError) as error:
         kind = "refused" if isinstance(error, errors.Error) else "error"
-        return {"transient" if is_transient(error) else kind: in_words(error)}
+        return {"transient" if is_transient(error) else kind: format_error(error)}
 
 
-def _too_late(*_: object) -> None:
+def _raise_timeout(*_: object) -> None:
     raise errors.TimeoutError
 
 
 def main() -> int:
     """Read one request from stdin, run the order, and print the outcome."""
-    signal.signal(signal.SIGALRM, _too_late)
+    signal.signal(signal.SIGALRM, _raise_timeout)
     # Some CAs stall for hours, and the parent may no longer be there to kill this process.
-    signal.alarm(ORDER_SECONDS_MAX + 10)
-    print(json.dumps(outcome(json.load(sys.stdin))))  # noqa: T201  # The controller reads stdout.
+    signal.alarm(ORDER_TIMEOUT_S + 10)
+    print(json.dumps(run_order(json.load(sys.stdin))))  # noqa: T201  # The controller reads stdout.
     return 0
 
 

@@ -26,92 +26,98 @@ from uuid import uuid4
 
 import orjson
 
-from lb.cluster.member import Group
+from lb.cluster.member import ClusterMember
 from lb.cluster.proposals import PROPOSAL_ERRORS
-from lb.config.certificates import Pair, day_of
+from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
-from lb.control.acme.account import Account
+from lb.control.acme.account import AcmeAccount
 from lb.control.certificates import CertificateStore
-from lb.errors import OperatorError, reason_of
-from lb.ipc.worker_config import ordered_names
-from lb.registry import By, Lock, ReleaseLock, TakeLock
-from lb.registry.locks import lock_of_order
-from lb.storage.atomic_file import Disk, UnsettledError, spare_path
+from lb.errors import OperatorError, error_reason
+from lb.ipc.worker_config import acme_cert_paths
+from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
+from lb.registry.locks import acme_lock_name
+from lb.storage.atomic_file import Disk, NotDurableError, temp_path
 from lb.storage.data_dir import DIRECTORY_MODE
 
 log = logging.getLogger(__name__)
 
 PART: Final = "control/acme/renewal"
 SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
-LOOK_S: Final = 1.0
-AGAIN_S: Final = 5.0  # Interval between attempts that do not involve the CA.
-PAUSED_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
-ASK_S_MAX: Final = 3.0
-ORDER_S_MAX: Final = 180.0
-LOCK_S: Final = ORDER_S_MAX + 30  # TTL of the lock. After it, another member may try.
-LEFT_SHARE: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
-ALONE_SHARE: Final = 1 / 6  # Without the cluster lock, renew only when this fraction remains.
+POLL_S: Final = 1.0
+RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
+BACKOFF_RECHECK_S: Final = (
+    20.0  # The same during a backoff, when another member may obtain the certificate.
+)
+PEER_TIMEOUT_S: Final = 3.0
+ORDER_TIMEOUT_S: Final = 180.0
+LOCK_TTL_S: Final = ORDER_TIMEOUT_S + 30  # TTL of the lock. After it, another member may try.
+RENEW_FRACTION: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
+URGENT_FRACTION: Final = 1 / 6  # Without the cluster lock, renew only when this fraction remains.
 # How long to wait for the cluster lock if there is no certificate at all. Also how long to wait for
 # members whose config lacks the hostname, since the CA may send them the challenge.
-ALONE_S: Final = 300.0
+LOCK_WAIT_S: Final = 300.0
 # Backoff after consecutive failures. Let's Encrypt allows five failures an hour per hostname, and
 # 300 orders in three hours in total. Hundreds of hostnames that permanently point elsewhere must
 # not use up the quota of the others.
-PAUSES_S: Final = (60.0, 300.0, 1200.0, 3600.0, 3 * 3600.0, 9 * 3600.0, 86_400.0)
-TRANSIENT_PAUSES_S: Final = (5.0, 15.0, 30.0, 60.0)  # CAs do not count their own outages.
-EXPIRING_PAUSE_S_MIN: Final = 60.0  # Before an expiry, a pause is at most half of the time left.
+BACKOFFS_S: Final = (60.0, 300.0, 1200.0, 3600.0, 3 * 3600.0, 9 * 3600.0, 86_400.0)
+TRANSIENT_BACKOFFS_S: Final = (5.0, 15.0, 30.0, 60.0)  # CAs do not count their own outages.
+EXPIRING_BACKOFF_MIN_S: Final = 60.0  # Before an expiry, a pause is at most half of the time left.
 # After an expiry, a pause is at most a quarter of the time since then. Names that have moved
 # elsewhere expire too, so it has to grow again and stay within five failures an hour.
-EXPIRED_PAUSE_S_MIN: Final = 900.0
-HURRIED_TIMES: Final = 4  # A reload caps the failure count at this value: a backoff of one hour.
+EXPIRED_BACKOFF_MIN_S: Final = 900.0
+RELOAD_FAILURES_MAX: Final = (
+    4  # A reload caps the failure count at this value: a backoff of one hour.
+)
 
-ROOM_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
-NOT_KEPT: Final = (OSError, UnsettledError)
+RESERVED_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
+WRITE_ERRORS: Final = (OSError, NotDurableError)
 
 Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class OrderFailure:
     """
     Consecutive failures to obtain one certificate from one CA. `at` is the last, in Unix time.
     """
 
-    authority: str
-    times: int
+    ca: str
+    count: int
     at: float
-    why: str
+    reason: str
     refused: bool  # True if the CA refused the order; False for a local disk or network error.
-    transient: int = 0  # Transient errors in a row since then. `times` does not count them.
+    transient: int = 0  # Transient errors in a row since then. `count` does not count them.
 
-    def pause(self, pair: Pair | None = None) -> float:
+    def backoff_s(self, pair: CertKeyPair | None = None) -> float:
         """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
         if self.transient:
-            return TRANSIENT_PAUSES_S[min(self.transient, len(TRANSIENT_PAUSES_S)) - 1]
-        pause = PAUSES_S[min(self.times, len(PAUSES_S)) - 1]
+            return TRANSIENT_BACKOFFS_S[min(self.transient, len(TRANSIENT_BACKOFFS_S)) - 1]
+        pause = BACKOFFS_S[min(self.count, len(BACKOFFS_S)) - 1]
         if pair is None:
             return pause
-        left = pair.ends - self.at
+        left = pair.not_after - self.at
         if left > 0:
-            return min(pause, max(left / 2, EXPIRING_PAUSE_S_MIN))
-        return min(pause, max(-left / 4, EXPIRED_PAUSE_S_MIN))
+            return min(pause, max(left / 2, EXPIRING_BACKOFF_MIN_S))
+        return min(pause, max(-left / 4, EXPIRED_BACKOFF_MIN_S))
 
-    def holds(self, now: float, pair: Pair | None) -> bool:
+    def in_backoff(self, now: float, pair: CertKeyPair | None) -> bool:
         """Return whether the backoff still applies, allowing for clock steps and skew."""
-        return abs(now - self.at) < self.pause(pair)
+        return abs(now - self.at) < self.backoff_s(pair)
 
-    def to_plain(self) -> tuple[str, int, float, str, bool]:
+    def to_tuple(self) -> tuple[str, int, float, str, bool]:
         """Serialise a non-transient failure in the format that older versions can also read."""
-        return self.authority, self.times, self.at, self.why, self.refused
+        return self.ca, self.count, self.at, self.reason, self.refused
 
 
-def is_due(pair: Pair | None, now: float, share: float = LEFT_SHARE) -> bool:
-    """Return whether the certificate is missing or has less than `share` of its lifetime left."""
-    return pair is None or pair.ends - now < (pair.ends - pair.starts) * share
+def needs_renewal(pair: CertKeyPair | None, now: float, fraction: float = RENEW_FRACTION) -> bool:
+    """
+    Return whether the certificate is missing or has less than `fraction` of its lifetime left.
+    """
+    return pair is None or pair.not_after - now < (pair.not_after - pair.not_before) * fraction
 
 
-def most_urgent(
-    pairs: Mapping[str, Pair | None], failures: Mapping[str, Failure], now: float
+def most_urgent_hostname(
+    pairs: Mapping[str, CertKeyPair | None], failures: Mapping[str, OrderFailure], now: float
 ) -> str | None:
     """
     Return the hostname whose certificate to obtain next, or None if none is due.
@@ -121,22 +127,26 @@ def most_urgent(
     hostnames may point elsewhere by now. `now` is Unix time.
     """
 
-    def turn(name: str) -> tuple[bool, int, float]:
+    def priority(name: str) -> tuple[bool, int, float]:
         failure, pair = failures.get(name), pairs[name]
-        ends = pair.ends if pair else 0.0
+        ends = pair.not_after if pair else 0.0
         if failure is None:
             return False, 0, ends
-        return failure.holds(now, pair), failure.times + failure.transient, ends
+        return failure.in_backoff(now, pair), failure.count + failure.transient, ends
 
-    return min((name for name, pair in pairs.items() if is_due(pair, now)), key=turn, default=None)
+    return min(
+        (name for name, pair in pairs.items() if needs_renewal(pair, now)),
+        key=priority,
+        default=None,
+    )
 
 
-def is_ordering(lock: Lock | None, now: float) -> bool:
+def is_locked_for_order(lock: Lock | None, now: float) -> bool:
     """Return whether a member holds the lock for a current order, rather than an API client."""
-    return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_S
+    return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_TTL_S
 
 
-class RefusedByAuthorityError(OperatorError):
+class CaRefusedError(OperatorError):
     """The CA itself rejected the order."""
 
 
@@ -144,7 +154,7 @@ class TransientError(OperatorError):
     """The CA was unreachable or had an internal error, so the same order may soon succeed."""
 
 
-class Acme:
+class AcmeManager:
     """
     Obtains and renews the ACME certificates of one instance.
 
@@ -153,183 +163,197 @@ class Acme:
 
     def __init__(
         self,
-        group: Group,
+        cluster: ClusterMember,
         certificates: CertificateStore,
         config: Callable[[], Config],
         ready: Callable[[], bool],
         wall: Callable[[], float],
     ) -> None:
-        self._group = group
+        self._cluster = cluster
         self._certificates = certificates
         self._config = config
         self._ready = ready
-        self._wall = wall
+        self._wall_clock = wall
         self._clock = asyncio.get_running_loop().time
-        self._named_by: Config | None = None
-        self._named: dict[str, tuple[str, str]] = {}
-        self._failures: dict[str, Failure] = {}
-        self._rests: dict[str, float] = {}  # When to check each hostname again (loop clock).
-        self._waits: dict[str, float] = {}  # When each hostname began to wait for other members.
+        self._files_config: Config | None = None
+        self._files_cache: dict[str, tuple[str, str]] = {}
+        self._failures: dict[str, OrderFailure] = {}
+        self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
+        self._waiting_since: dict[
+            str, float
+        ] = {}  # When each hostname began to wait for other members.
 
-    def to_part(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
         failures = self._failures.items()
-        return orjson.dumps({name: one.to_plain() for name, one in failures if not one.transient})
+        return orjson.dumps({name: one.to_tuple() for name, one in failures if not one.transient})
 
     def restore(self, part: bytes) -> None:
-        """Restore the failures saved by `to_part`."""
+        """Restore the failures saved by `serialize`."""
         for name, each in orjson.loads(part).items():
-            self._note(name, Failure(*each))
+            self._record_outcome(name, OrderFailure(*each))
 
-    def hurry(self) -> None:
+    def shorten_backoffs(self) -> None:
         """Shorten long backoffs, because a reload may have fixed the cause."""
         for name, each in self._failures.items():
-            self._failures[name] = replace(each, times=min(each.times, HURRIED_TIMES))
+            self._failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
-    async def told(self, _: object, params: Plain) -> Plain:
+    async def on_peer_query(self, _: object, params: Plain) -> Plain:
         """
         Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
         """
         name, account = params.get("name"), self._certificates.account
-        if not isinstance(name, str) or account is None or name not in self._files():
+        if not isinstance(name, str) or account is None or name not in self._cert_paths():
             return {}
-        pair, failure = self._shown(name), self._failure(name)
+        pair, failure = self._served_cert(name), self._last_failure(name)
         return {
-            "ends": pair.ends if pair else 0.0,
+            "ends": pair.not_after if pair else 0.0,
             "pair": account.encrypt(pair.pem, name) if pair else "",
-            "failure": failure.to_plain() if failure and failure.refused else None,
+            "failure": failure.to_tuple() if failure and failure.refused else None,
         }
 
     async def run(self) -> None:
         """Process due certificates one at a time, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             now = self._clock()
-            self._rests = {name: until for name, until in self._rests.items() if until > now}
-            pairs = {name: self._pair(name) for name in self._files() if name not in self._rests}
-            failures = {name: known for name in pairs if (known := self._failure(name))}
-            name = most_urgent(pairs, failures, self._wall())
+            self._next_check = {
+                name: until for name, until in self._next_check.items() if until > now
+            }
+            pairs = {
+                name: self._usable_cert(name)
+                for name in self._cert_paths()
+                if name not in self._next_check
+            }
+            failures = {name: known for name in pairs if (known := self._last_failure(name))}
+            name = most_urgent_hostname(pairs, failures, self._wall_clock())
             if name is not None and self._certificates.account is not None:
-                self._rests[name] = now + self._rest(name)
-                authority = self._config().acme.directory
+                self._next_check[name] = now + self._next_check_delay(name)
+                ca = self._config().acme.directory
                 try:
-                    await self._see_to(name, self._certificates.account)
-                except NOT_KEPT as error:
-                    self._fail(name, authority, error)
+                    await self._obtain_certificate(name, self._certificates.account)
+                except WRITE_ERRORS as error:
+                    self._record_failure(name, ca, error)
 
-    async def _see_to(self, name: str, account: Account) -> None:
+    async def _obtain_certificate(self, name: str, account: AcmeAccount) -> None:
         """Copy the certificate from another member, or order it while holding the cluster lock."""
-        if await self._others_settle(name, account) or not self._ready():
+        if await self._sync_with_peers(name, account) or not self._ready():
             return
         if self._config().cluster is None:
-            await self._order(name, account)
+            await self._place_order(name, account)
             return
-        lock = lock_of_order(name)
-        by = By(member=self._group.name, source=SOURCE)
-        take = TakeLock(
+        lock = acme_lock_name(name)
+        by = Actor(member=self._cluster.name, source=SOURCE)
+        take = AcquireLock(
             lock=lock,
-            owner=self._group.name,
-            ttl=LOCK_S,
+            owner=self._cluster.name,
+            ttl=LOCK_TTL_S,
             by=by,
-            at=self._wall(),
+            at=self._wall_clock(),
             idempotency_key=uuid4().hex,
         )
         try:
-            reply = await self._group.propose(take)
+            reply = await self._cluster.propose(take)
         except PROPOSAL_ERRORS as error:
-            await self._order_alone(name, account, error.message)
+            await self._order_without_lock(name, account, error.message)
             return
         held = reply.locks.get(lock)
         if reply.refusal is not None or held is None:
-            if not is_ordering(held, self._wall()):  # If it is, copy its result next time.
-                why = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
-                await self._order_alone(name, account, why)
+            if not is_locked_for_order(
+                held, self._wall_clock()
+            ):  # If it is, copy its result next time.
+                reason = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
+                await self._order_without_lock(name, account, reason)
             return
         try:
-            if not await self._others_settle(name, account):
-                await self._order(name, account)
+            if not await self._sync_with_peers(name, account):
+                await self._place_order(name, account)
         finally:
-            release = ReleaseLock(lock=lock, token=held.token, by=by, at=self._wall())
+            release = ReleaseLock(lock=lock, token=held.token, by=by, at=self._wall_clock())
             with suppress(*PROPOSAL_ERRORS):  # The lock expires anyway.
-                await asyncio.shield(self._group.propose(release))
+                await asyncio.shield(self._cluster.propose(release))
 
-    async def _order_alone(self, name: str, account: Account, why: str) -> None:
+    async def _order_without_lock(self, name: str, account: AcmeAccount, reason: str) -> None:
         """Order without the cluster lock if there is no time left to wait for it."""
-        if self._may_go_alone(name):
+        if self._can_skip_lock(name):
             log.warning(
                 "%s: requesting the certificate without the cluster lock, so another "
                 "instance may request it too: %s",
                 name,
-                why,
+                reason,
             )
-            await self._order(name, account)
+            await self._place_order(name, account)
 
-    def _may_go_alone(self, name: str) -> bool:
+    def _can_skip_lock(self, name: str) -> bool:
         """Return whether the order is too urgent to wait for the cluster lock."""
-        if (pair := self._pair(name)) is None:
-            return self._has_waited(name)
-        return is_due(pair, self._wall(), ALONE_SHARE)
+        if (pair := self._usable_cert(name)) is None:
+            return self._wait_expired(name)
+        return needs_renewal(pair, self._wall_clock(), URGENT_FRACTION)
 
-    def _has_waited(self, name: str) -> bool:
-        """Return whether `ALONE_S` has passed since the first call for this hostname."""
-        return self._clock() - self._waits.setdefault(name, self._clock()) > ALONE_S
+    def _wait_expired(self, name: str) -> bool:
+        """Return whether `LOCK_WAIT_S` has passed since the first call for this hostname."""
+        return self._clock() - self._waiting_since.setdefault(name, self._clock()) > LOCK_WAIT_S
 
-    def _is_paused(self, name: str) -> bool:
+    def _in_backoff(self, name: str) -> bool:
         """Return whether the hostname is in backoff after a failed order."""
-        failure = self._failure(name)
-        return failure is not None and failure.holds(self._wall(), self._pair(name))
+        failure = self._last_failure(name)
+        return failure is not None and failure.in_backoff(
+            self._wall_clock(), self._usable_cert(name)
+        )
 
-    def _rest(self, name: str) -> float:
+    def _next_check_delay(self, name: str) -> float:
         """Return the seconds until the next check of a hostname, at most the remaining backoff."""
-        failure = self._failure(name)
-        if failure is None or not self._is_paused(name):
-            return AGAIN_S
-        left = failure.at + failure.pause(self._pair(name)) - self._wall()
-        return min(left, AGAIN_S if failure.transient else PAUSED_S)
+        failure = self._last_failure(name)
+        if failure is None or not self._in_backoff(name):
+            return RECHECK_S
+        left = failure.at + failure.backoff_s(self._usable_cert(name)) - self._wall_clock()
+        return min(left, RECHECK_S if failure.transient else BACKOFF_RECHECK_S)
 
-    async def _others_settle(self, name: str, account: Account) -> bool:
+    async def _sync_with_peers(self, name: str, account: AcmeAccount) -> bool:
         """
         Query the other members, and return True if no order should be placed now.
 
         That is the case if a newer certificate was copied from a member, if a backoff applies, or
         if a member cannot serve the challenge yet.
         """
-        ours = self._shown(name)
-        said = await self._group.ask_all("certificate", {"name": name}, ASK_S_MAX)
-        for member, answer in said.items():
-            if answer.get("ends", 0.0) > (ours.ends if ours else 0.0):
-                pem = account.decrypt(answer["pair"], name)
+        ours = self._served_cert(name)
+        responses = await self._cluster.call_all_members(
+            "certificate", {"name": name}, PEER_TIMEOUT_S
+        )
+        for member, response in responses.items():
+            if response.get("ends", 0.0) > (ours.not_after if ours else 0.0):
+                pem = account.decrypt(response["pair"], name)
                 if pem is None:
                     log.warning(
                         "cannot decrypt the certificate from cluster member %s: its ACME secret "
                         "differs from this instance's",
                         member,
                     )
-                elif await self._take_up(name, pem):
+                elif await self._install_certificate(name, pem):
                     log.info("%s: copied the certificate from member %s", name, member)
                     return True
-            if theirs := answer.get("failure"):
-                known, failure = self._failure(name), Failure(*theirs)
+            if theirs := response.get("failure"):
+                known, failure = self._last_failure(name), OrderFailure(*theirs)
                 if known is None or failure.at > known.at:
-                    self._note(name, failure)
-        if self._is_paused(name):
+                    self._record_outcome(name, failure)
+        if self._in_backoff(name):
             return True
         # The CA may send the challenge to any member, and some have not been reloaded yet.
-        unable = sorted(member for member, answer in said.items() if not answer)
-        if unable and name not in self._waits:
+        unable = sorted(member for member, response in responses.items() if not response)
+        if unable and name not in self._waiting_since:
             log.info(
                 "%s: delaying the certificate request until %s can serve the ACME challenge",
                 name,
                 " and ".join(unable),
             )
-        return bool(unable) and not self._has_waited(name)
+        return bool(unable) and not self._wait_expired(name)
 
-    async def _order(self, name: str, account: Account) -> None:
-        acme, files = self._config().acme, self._files().get(name)
+    async def _place_order(self, name: str, account: AcmeAccount) -> None:
+        acme, files = self._config().acme, self._cert_paths().get(name)
         if files is None:
             return  # A reload has removed the hostname in the meantime.
         log.info("%s: requesting a certificate from %s", name, acme.directory)
-        question = {
+        request = {
             "name": name,
             "account": account.pem,
             "directory": acme.directory,
@@ -339,111 +363,121 @@ class Acme:
             "eab_key": acme.eab_key,
         }
         try:
-            await asyncio.to_thread(_make_room, *files)
-            pem = _signed_by(acme.directory) + (await _ask_authority(question)).encode()
-            if not await self._take_up(name, pem) and self._is_wanted(name, acme.directory):
+            await asyncio.to_thread(_reserve_disk_space, *files)
+            pem = _issuer_comment(acme.directory) + (await _run_order_process(request)).encode()
+            if not await self._install_certificate(name, pem) and self._is_configured(
+                name, acme.directory
+            ):
                 raise OperatorError(
                     "the issued certificate is expired or about to expire; check the system clock"
                 )
-        except (OperatorError, *NOT_KEPT) as error:
-            self._fail(name, acme.directory, error)
+        except (OperatorError, *WRITE_ERRORS) as error:
+            self._record_failure(name, acme.directory, error)
 
-    def _fail(self, name: str, authority: str, error: Exception) -> None:
+    def _record_failure(self, name: str, ca: str, error: Exception) -> None:
         """Record and log a failed order, which starts or extends the backoff."""
-        if not self._is_wanted(name, authority):
+        if not self._is_configured(name, ca):
             return
-        known = self._failure(name)
-        times, transient = (known.times, known.transient) if known else (0, 0)
+        known = self._last_failure(name)
+        times, transient = (known.count, known.transient) if known else (0, 0)
         if isinstance(error, TransientError):
             transient += 1
         else:
             times, transient = times + 1, 0
-        words = reason_of(error)
-        if isinstance(error, NOT_KEPT):
-            words = f"cannot write to {os.path.dirname(self._files()[name][0])}: {words}"
-        why = f"{name}: cannot obtain a certificate from {authority}: {words}"
-        refused = isinstance(error, RefusedByAuthorityError)
-        failure = Failure(authority, times, self._wall(), why, refused, transient)
-        self._note(name, failure)
+        detail = error_reason(error)
+        if isinstance(error, WRITE_ERRORS):
+            detail = f"cannot write to {os.path.dirname(self._cert_paths()[name][0])}: {detail}"
+        reason = f"{name}: cannot obtain a certificate from {ca}: {detail}"
+        refused = isinstance(error, CaRefusedError)
+        failure = OrderFailure(ca, times, self._wall_clock(), reason, refused, transient)
+        self._record_outcome(name, failure)
         log.error(
-            "%s; next attempt at %s", why, day_of(failure.at + failure.pause(self._pair(name)))
+            "%s; next attempt at %s",
+            reason,
+            format_utc_minute(failure.at + failure.backoff_s(self._usable_cert(name))),
         )
 
-    def _is_wanted(self, name: str, authority: str) -> bool:
+    def _is_configured(self, name: str, ca: str) -> bool:
         """Return whether the active config still requests this hostname from this CA."""
-        return name in self._files() and self._config().acme.directory == authority
+        return name in self._cert_paths() and self._config().acme.directory == ca
 
-    async def _take_up(self, name: str, pem: bytes) -> bool:
+    async def _install_certificate(self, name: str, pem: bytes) -> bool:
         """Store and serve a certificate and its key. Return False if an order is still needed."""
-        files, authority = self._files().get(name), self._config().acme.directory
-        if files is None or not pem.startswith(_signed_by(authority)):
+        files, ca = self._cert_paths().get(name), self._config().acme.directory
+        if files is None or not pem.startswith(_issuer_comment(ca)):
             return False
-        await asyncio.to_thread(_write, *files, pem)
-        await self._certificates.look()
-        if is_due(self._pair(name), self._wall()):
+        await asyncio.to_thread(_write_cert_and_key, *files, pem)
+        await self._certificates.poll_files()
+        if needs_renewal(self._usable_cert(name), self._wall_clock()):
             return False
-        self._note(name, None)
+        self._record_outcome(name, None)
         return True
 
-    def _note(self, name: str, failure: Failure | None) -> None:
+    def _record_outcome(self, name: str, failure: OrderFailure | None) -> None:
         """Record the outcome of the last order (None for success) and expose it in the status."""
-        files = self._files()
-        self._waits.pop(name, None)
-        kept = {**self._failures, name: failure}
-        self._failures = {key: each for key, each in kept.items() if each and key in files}
-        self._certificates.failed = {files[key]: each.why for key, each in self._failures.items()}
+        files = self._cert_paths()
+        self._waiting_since.pop(name, None)
+        failures = {**self._failures, name: failure}
+        self._failures = {key: each for key, each in failures.items() if each and key in files}
+        self._certificates.failed = {
+            files[key]: each.reason for key, each in self._failures.items()
+        }
 
-    def _files(self) -> dict[str, tuple[str, str]]:
+    def _cert_paths(self) -> dict[str, tuple[str, str]]:
         """Return the certificate path and the key path for each ACME hostname."""
-        if self._named_by is not (config := self._config()):
-            self._named_by, self._named = config, ordered_names(config)
-        return self._named
+        if self._files_config is not (config := self._config()):
+            self._files_config, self._files_cache = config, acme_cert_paths(config)
+        return self._files_cache
 
-    def _pair(self, name: str) -> Pair | None:
+    def _usable_cert(self, name: str) -> CertKeyPair | None:
         """Return the served certificate, or None if its files have been removed or are unusable."""
-        files = self._files().get(name)
-        return None if files and self._certificates.is_lost(files) else self._shown(name)
+        files = self._cert_paths().get(name)
+        return (
+            None if files and self._certificates.has_file_error(files) else self._served_cert(name)
+        )
 
-    def _shown(self, name: str) -> Pair | None:
+    def _served_cert(self, name: str) -> CertKeyPair | None:
         """Return the certificate served for a hostname, if the configured CA issued it."""
-        files, authority = self._files().get(name), self._config().acme.directory
-        pair = self._certificates.pair(files) if files else None
-        return pair if pair and pair.pem.startswith(_signed_by(authority)) else None
+        files, ca = self._cert_paths().get(name), self._config().acme.directory
+        pair = self._certificates.served_cert(files) if files else None
+        return pair if pair and pair.pem.startswith(_issuer_comment(ca)) else None
 
-    def _failure(self, name: str) -> Failure | None:
+    def _last_failure(self, name: str) -> OrderFailure | None:
         """Return the hostname's last failure at the configured CA, if any."""
         failure = self._failures.get(name)
         asked = self._config().acme.directory
-        return failure if failure is not None and failure.authority == asked else None
+        return failure if failure is not None and failure.ca == asked else None
 
 
-def _signed_by(authority: str) -> bytes:
+def _issuer_comment(ca: str) -> bytes:
     """Return the comment line that records the issuing CA at the top of a certificate file."""
-    return f"# {authority}\n".encode()
+    return f"# {ca}\n".encode()
 
 
-async def _ask_authority(question: Plain) -> str:
+async def _run_order_process(request: Plain) -> str:
     """Run the order in a subprocess, and return the certificate, chain and key as PEM."""
-    words = sys.executable, "-m", "lb.control.acme.order"
+    argv = sys.executable, "-m", "lb.control.acme.order"
     try:
-        process = await asyncio.create_subprocess_exec(*words, stdin=PIPE, stdout=PIPE, stderr=PIPE)
+        process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE)
     except OSError as error:
-        raise OperatorError(f"cannot start the ACME client process: {reason_of(error)}") from None
+        raise OperatorError(
+            f"cannot start the ACME client process: {error_reason(error)}"
+        ) from None
     try:
-        async with asyncio.timeout(ORDER_S_MAX):
-            answer, said = await process.communicate(orjson.dumps(question))
+        async with asyncio.timeout(ORDER_TIMEOUT_S):
+            response, stderr = await process.communicate(orjson.dumps(request))
     except TimeoutError:
-        raise TransientError(f"the CA did not respond within {ORDER_S_MAX:.0f} s") from None
+        raise TransientError(f"the CA did not respond within {ORDER_TIMEOUT_S:.0f} s") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode:
-        last = said.decode(errors="replace").strip().rpartition("\n")[2]
+        last = stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise OperatorError(f"the ACME client process died: {last or process.returncode}")
-    found: dict[str, str] = orjson.loads(answer)
+    found: dict[str, str] = orjson.loads(response)
     if "refused" in found:
-        raise RefusedByAuthorityError(found["refused"])
+        raise CaRefusedError(found["refused"])
     if "transient" in found:
         raise TransientError(found["transient"])
     if "error" in found:
@@ -451,14 +485,14 @@ async def _ask_authority(question: Plain) -> str:
     return found["pem"]
 
 
-def _make_room(*files: str) -> None:
+def _reserve_disk_space(*files: str) -> None:
     """Reserve disk space before ordering, because CAs also rate-limit issued certificates."""
     for path in map(Path, files):
         path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
-        Disk().write(spare_path(path), bytes(ROOM_BYTES))
+        Disk().write(temp_path(path), bytes(RESERVED_BYTES))
 
 
-def _write(cert: str, key: str, pem: bytes) -> None:
+def _write_cert_and_key(cert: str, key: str, pem: bytes) -> None:
     """Replace the key, then the certificate. A reader in between sees a mismatched pair."""
     chain, mark, secret = pem.partition(b"-----BEGIN PRIVATE KEY-----")
     Path(cert).parent.mkdir(DIRECTORY_MODE, exist_ok=True)

@@ -6,31 +6,35 @@ from abc import ABC, abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from lb.http.long_lived import may_be_late, may_pause
+from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import Octets
+from lb.http1.framing import BytesLike
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     import asyncio
 
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
-POLL_S_MAX: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
+LONG_POLL_MAX_S: Final = (
+    660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
+)
 
 
-class Opening(NamedTuple):
+class PoolKey(NamedTuple):
     """Connection setup parameters. A request can reuse only a connection with the same ones."""
 
     proxy_header: bytes = b""  # the PROXY protocol header, which identifies one client
-    name: str = ""  # the SNI name, if it comes from the Host header
+    server_name: str = ""  # the SNI name, if it comes from the Host header
 
 
-ANY: Final = Opening()
+DEFAULT_KEY: Final = PoolKey()
 
 
-def more_patience(exchange: RunningExchange, head: ResponseHead | None, pause: float) -> float:
+def timeout_extension(
+    exchange: ExchangeInterface, head: ResponseHead | None, pause: float
+) -> float:
     """
     Return the seconds by which to extend an expired response timeout, or 0.
 
@@ -43,38 +47,38 @@ def more_patience(exchange: RunningExchange, head: ResponseHead | None, pause: f
         head: The response headers, or None if they have not arrived.
         pause: The seconds for which the response body has been silent.
     """
-    most = NEVER
-    if exchange.left:
+    limit = NEVER
+    if exchange.client_half_closed:
         return 0.0
     if head is None:
-        if not may_be_late(exchange.head):
+        if not is_long_poll(exchange.head):
             return 0.0
-        most, pause = POLL_S_MAX, monotonic() - exchange.started
-    elif not may_pause(exchange.head, head):
+        limit, pause = LONG_POLL_MAX_S, monotonic() - exchange.started
+    elif not is_streaming(exchange.head, head):
         return 0.0
-    more = max(0.0, min(exchange.tunnel_s, most) - pause)
-    if more:
-        exchange.keep_alive()
-    return more
+    extension = max(0.0, min(exchange.tunnel_timeout_s, limit) - pause)
+    if extension:
+        exchange.enable_tcp_keepalive()
+    return extension
 
 
-class Backend(ABC):
+class BackendStream(ABC):
     """Carries one attempt of a request. Every `now` argument is monotonic time in seconds."""
 
-    __slots__ = ("clogged", "rests_for")
+    __slots__ = ("reuse_delay_s", "write_paused")
 
-    clogged: bool  # The write buffer is full, because the backend reads slowly.
-    rests_for: float  # seconds to wait before the connection is reused
+    write_paused: bool  # The write buffer is full, because the backend reads slowly.
+    reuse_delay_s: float  # seconds to wait before the connection is reused
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """The bytes of the request that are buffered because the backend has not read them."""
         return 0
 
     @abstractmethod
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -89,20 +93,20 @@ class Backend(ABC):
         """
 
     @abstractmethod
-    def send(self, payload: Octets, body: RequestBody) -> None:
+    def send_body(self, payload: BytesLike, body: RequestBody) -> None:
         """Send more of the request body."""
 
-    def bare_transport(self) -> asyncio.Transport | None:
+    def splice_target(self) -> asyncio.Transport | None:
         """Return the transport to splice the request body to, or None if that is not possible."""
         return None
 
     @property
-    def has_parted(self) -> bool:
+    def has_got_goaway(self) -> bool:
         """Whether the connection has delivered a response and then received GOAWAY."""
         return False
 
     @abstractmethod
-    def waited(self, now: float) -> float:
+    def wait_time(self, now: float) -> float:
         """
         Return the seconds since the backend got the complete request or stopped reading it.
 
@@ -110,19 +114,19 @@ class Backend(ABC):
         """
 
     @abstractmethod
-    def relay(self, data: bytes) -> None:
+    def send_tunnel_data(self, data: bytes) -> None:
         """Send tunnel data."""
 
     @abstractmethod
-    def await_request(self) -> None:
+    def suspend_timeout(self) -> None:
         """Suspend the response timeout, because the client has been sent 100 Continue."""
 
     @abstractmethod
-    def end_writing(self) -> None:
+    def half_close(self) -> None:
         """Half-close the request side. Reading continues, without timeout extensions."""
 
     @abstractmethod
-    def keep_alive(self) -> None:
+    def enable_tcp_keepalive(self) -> None:
         """Enable TCP keepalive, to detect a dead backend."""
 
     @abstractmethod
@@ -134,7 +138,7 @@ class Backend(ABC):
         """Resume reading."""
 
     @abstractmethod
-    def release(self, exchange: RunningExchange, now: float) -> None:
+    def release(self, exchange: ExchangeInterface, now: float) -> None:
         """Make the connection available for reuse after a complete response."""
 
     @abstractmethod

@@ -33,14 +33,14 @@ class EjectionReporter:
         self.slot = slot
         self._rng = rng
         self._report: Report | None = None
-        self._alone: dict[str, Ejections] = {}
+        self._local: dict[str, Ejections] = {}
         self._unreported: dict[tuple[str, str], dict[str, Any]] = {}
 
     def attach(self, report: Report) -> None:
         """Start reporting to a controller, and send it the decisions that were made without one."""
         self._report = report
         unreported, self._unreported = self._unreported, {}
-        self._alone.clear()
+        self._local.clear()
         for (upstream, address), fields in unreported.items():
             report(upstream=upstream, address=address, **fields)
 
@@ -48,61 +48,61 @@ class EjectionReporter:
         """Make decisions locally, because the controller has disconnected."""
         self._report = None
 
-    def found(self, upstream: LiveUpstream, address: str, cause: str) -> None:
+    def report_outlier(self, upstream: LiveUpstream, address: str, cause: str) -> None:
         """
         Report that an endpoint had too many consecutive failures, or failed its trial request.
         """
         if self._report is not None:
             self._report("outlier", upstream=upstream.name, address=address, cause=cause)
             return
-        ejections = self._ejections(upstream)
+        ejections = self._local_ejections(upstream)
         now = monotonic()
-        before = ejections.standing.get(address)
-        made = ejections.eject(
+        previous = ejections.active.get(address)
+        result = ejections.eject(
             address,
             cause,
             self.slot,
-            rule=upstream.rule,
-            pool=upstream.pool(),
+            rule=upstream.outlier_config,
+            pool=upstream.health_by_id(),
             now=now,
             rng=self._rng,
         )
-        if isinstance(made, Ejection) and made is not before:
+        if isinstance(result, Ejection) and result is not previous:
             log.warning(
                 "%s/%s is ejected for %.0f s, last failure: %s (by this worker only, because the "
                 "controller is down)",
-                *(upstream.name, address, made.until - now, cause),
+                *(upstream.name, address, result.until - now, cause),
                 extra={"upstream": upstream.name, "backend": address},
             )
-            self._note(upstream, address, ejections, kind="outlier", cause=cause)
+            self._apply_local_decision(upstream, address, ejections, kind="outlier", cause=cause)
 
-    def returned(self, upstream: LiveUpstream, address: str) -> None:
+    def report_recovery(self, upstream: LiveUpstream, address: str) -> None:
         """Report that an ejected endpoint has passed its trial request."""
         if self._report is not None:
             self._report("returned", upstream=upstream.name, address=address)
             return
-        ejections = self._ejections(upstream)
-        if ejections.end(address, monotonic()) is not None:
-            about = {"upstream": upstream.name, "backend": address}
+        ejections = self._local_ejections(upstream)
+        if ejections.uneject(address, monotonic()) is not None:
+            context = {"upstream": upstream.name, "backend": address}
             log.info(
                 "%s/%s is no longer ejected: it is responding again",
                 upstream.name,
                 address,
-                extra=about,
+                extra=context,
             )
-            self._note(upstream, address, ejections, kind="returned")
+            self._apply_local_decision(upstream, address, ejections, kind="returned")
 
-    def _ejections(self, upstream: LiveUpstream) -> Ejections:
-        ejections = self._alone.get(upstream.name)
+    def _local_ejections(self, upstream: LiveUpstream) -> Ejections:
+        ejections = self._local.get(upstream.name)
         if ejections is None:
-            ejections = self._alone[upstream.name] = Ejections()
-            ejections.standing.update(upstream.ejections)
+            ejections = self._local[upstream.name] = Ejections()
+            ejections.active.update(upstream.ejections)
         return ejections
 
-    def _note(
+    def _apply_local_decision(
         self, upstream: LiveUpstream, address: str, ejections: Ejections, **fields: Any
     ) -> None:
         key = (upstream.name, address)
         if key in self._unreported or len(self._unreported) < UNREPORTED_MAX:
             self._unreported[key] = fields
-        upstream.eject(dict(ejections.standing))
+        upstream.set_ejections(dict(ejections.active))

@@ -16,43 +16,43 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import Failure
 from lb.errors import BackendError
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.fast_parser import begun_response, read_response
-from lb.http1.forwarding import last_chunk, request_block
+from lb.http1.fast_parser import parse_response, try_fast_response
+from lb.http1.forwarding import build_request_headers, encode_last_chunk
 from lb.http1.framing import (
     BodyReader,
-    CloseBody,
+    BytesLike,
+    CloseDelimitedBody,
     FramingError,
     LengthBody,
-    Octets,
-    chunk,
-    response_body,
+    encode_chunk,
+    response_body_reader,
 )
-from lb.http1.parser import END_OF_HEAD, HEAD_REMEMBERED_MAX, REPLY_HEAD_BYTES_MAX
-from lb.http1.start_lines import in_crlf, judge_response_begun
-from lb.proxy.backends.connection import ANY, Backend, Opening, more_patience
-from lb.proxy.backends.idle_estimator import REST_S
-from lb.proxy.bodies.splice_download import SPLICED_MIN, SPLICES_MAX, Splice
-from lb.proxy.bodies.tunnel import keep_alive
+from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX, RESPONSE_HEAD_BYTES_MAX
+from lb.http1.start_lines import convert_lf_to_crlf, validate_partial_response
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey, timeout_extension
+from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
+from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, SPLICES_MAX, Splice
+from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.read_after_reset import unread
+from lb.proxy.sockets.read_after_reset import read_remaining
 from lb.proxy.sockets.send_progress import (
-    FIRST_LOOK_S,
+    FIRST_CHECK_S,
+    QUICKACK_BODY_MAX,
     UNKNOWN,
-    WAITING_BODY_MAX,
-    acknowledge,
-    moves,
-    unacknowledged,
+    has_progressed,
+    send_quickack,
+    unacked_bytes,
 )
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http1_pool import Http1Pool
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 COPIED_BYTES_MAX: Final = 8 * 1024  # Up to this size, copying is cheaper than a memoryview.
-_NOTHING: Final[Octets] = b""
-CROSSING_S: Final = 2.0  # A close this soon after a request may be an idle close that crossed it.
+_EMPTY: Final[BytesLike] = b""
+CLOSE_RACE_S: Final = 2.0  # A close this soon after a request may be an idle close that crossed it.
 
 
 class ResponsePhase(Enum):
@@ -71,7 +71,7 @@ _BODY: Final = ResponsePhase.BODY
 _CLOSED: Final = ResponsePhase.CLOSED
 
 
-class BackendConnection(Backend):
+class BackendConnection(BackendStream):
     """The asyncio protocol for a backend connection. It uses only callbacks, and never awaits."""
 
     __slots__ = (
@@ -83,29 +83,29 @@ class BackendConnection(Backend):
         "_paused",
         "_phase",
         "_poll",
+        "_request_done",
         "_splice",
         "_stall_s",
         "_transport",
-        "_unread",
-        "_whole",
+        "_unacked",
         "_written_at",
-        "carried",
         "deadline",
         "expires",
         "idle_hint",
-        "kept",
-        "opening",
-        "owned",
+        "idle_since",
+        "pinned",
         "pool",
-        "quiet_since",
+        "pool_key",
+        "request_count",
+        "was_pooled",
     )
 
-    def __init__(self, pool: Http1Pool, expires: float, opening: Opening = ANY) -> None:
+    def __init__(self, pool: Http1Pool, expires: float, pool_key: PoolKey = DEFAULT_KEY) -> None:
         self.pool = pool
-        self.opening = opening
+        self.pool_key = pool_key
         # set by `connection_made`
         self._transport: asyncio.Transport = None  # type: ignore[assignment]
-        self._exchange: RunningExchange | None = None
+        self._exchange: ExchangeInterface | None = None
         self._phase = _IDLE
         self._buffer = b""
         self._body: BodyReader | None = None
@@ -114,17 +114,17 @@ class BackendConnection(Backend):
         self._poll = select.poll()
         self._splice: Splice | None = None  # active while the kernel relays the response body
         self._stall_s = 0.0  # the stall timeout of the current response body
-        self._unread = 0  # unacknowledged request bytes at the last check
+        self._unacked = 0  # unacknowledged request bytes at the last check
         self._paused = False  # Reading is paused because the client is slow.
-        self._whole = True  # The complete request has been sent.
+        self._request_done = True  # The complete request has been sent.
         self._written_at = 0.0  # time of the last write
         self._chunked = False  # The request body is chunked.
-        self.rests_for = 0.0  # seconds to wait before the connection is reused
-        self.quiet_since = 0.0  # start of the idle period; in the future during `rests_for`
-        self.carried = 0  # requests so far
-        self.kept = False  # The connection has been idle in the pool, so it may be stale.
-        self.clogged = False
-        self.owned = False  # pinned to one client by NTLM or Negotiate authentication
+        self.reuse_delay_s = 0.0  # seconds to wait before the connection is reused
+        self.idle_since = 0.0  # start of the idle period; in the future during `reuse_delay_s`
+        self.request_count = 0  # requests so far
+        self.was_pooled = False  # The connection has been idle in the pool, so it may be stale.
+        self.write_paused = False
+        self.pinned = False  # pinned to one client by NTLM or Negotiate authentication
         self.deadline = NEVER
         self.expires = expires  # not returned to the pool after this time
         self.idle_hint = -1
@@ -135,21 +135,21 @@ class BackendConnection(Backend):
         self._transport = transport
         transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
         self._poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
-        header = self.opening.proxy_header
+        header = self.pool_key.proxy_header
         if header and transport.get_extra_info("tls") is None:
             transport.write(header)  # With TLS, it was sent before the handshake.
-        self.pool.made(self)
+        self.pool.on_connection_made(self)
 
     def data_received(self, data: bytes) -> None:
         phase = self._phase
         if phase is _BODY:
-            self._take_body(data)
+            self._process_body(data)
         elif phase is _HEAD:
             data = self._buffer + data if self._buffer else data
             while data and self._phase is _HEAD:  # There may be any number of 1xx responses.
-                data = self._take_head(data)
+                data = self._process_head(data)
                 if data:  # Convert once, or each header block with bare LFs would rescan the rest.
-                    data = in_crlf(data)
+                    data = convert_lf_to_crlf(data)
         else:
             self.close()  # An unsolicited response (RFC 9112 9.2).
 
@@ -160,53 +160,58 @@ class BackendConnection(Backend):
         if self._splice is not None:
             self._drop_splice()
         elif error is not None and self._exchange is not None:
-            ended = self._take_last_words()
+            ended = self._read_after_reset()
             # EPIPE means that the backend's FIN came before its reset. The reset then shows only
             # that the backend has stopped reading.
             error = None if ended and isinstance(error, BrokenPipeError) else error
         phase, exchange = self._phase, self._exchange
-        stale = self.kept and phase is _HEAD and not self._buffer and not self._has_worked()
-        if stale or (self.kept and phase is _IDLE):
-            self.pool.ended_early(self)
+        stale = (
+            self.was_pooled
+            and phase is _HEAD
+            and not self._buffer
+            and not self._is_past_close_race()
+        )
+        if stale or (self.was_pooled and phase is _IDLE):
+            self.pool.record_idle_close(self)
         self._phase = _CLOSED
         self._exchange = None
         self.deadline = NEVER
-        self.pool.lost(self)
+        self.pool.on_connection_lost(self)
         if exchange is None:
             return
-        if phase is _BODY and self._body is not None and self._body.open_ended and not error:
-            exchange.response_ended(monotonic(), reusable=False)
+        if phase is _BODY and self._body is not None and self._body.until_close and not error:
+            exchange.on_response_end(monotonic(), reusable=False)
         elif stale:
-            exchange.backend_failed(
+            exchange.on_backend_failure(
                 Failure.STALE, "the backend closed an idle keep-alive connection"
             )
         elif error is not None:
-            exchange.backend_failed(Failure.RESET, "the backend reset the connection")
+            exchange.on_backend_failure(Failure.RESET, "the backend reset the connection")
         else:
-            exchange.backend_failed(
+            exchange.on_backend_failure(
                 Failure.CLOSED, "the backend closed the connection before the response was complete"
             )
 
-    def _has_worked(self) -> bool:
+    def _is_past_close_race(self) -> bool:
         """Whether the request was sent too long ago to have crossed an idle close."""
-        return self._whole and monotonic() - self._written_at > CROSSING_S
+        return self._request_done and monotonic() - self._written_at > CLOSE_RACE_S
 
     def pause_writing(self) -> None:
-        self.clogged = True
-        self._unread = UNKNOWN
-        self._set_response_clock()
+        self.write_paused = True
+        self._unacked = UNKNOWN
+        self._reset_response_timer()
         if self._exchange is not None:
-            self._exchange.hold_request()
+            self._exchange.pause_request()
 
     def resume_writing(self) -> None:
-        self.clogged = False
-        self._set_response_clock()
+        self.write_paused = False
+        self._reset_response_timer()
         if self._exchange is not None:
-            self._exchange.release_request()
+            self._exchange.resume_request()
 
     # Called by the pool.
 
-    def is_fresh(self, now: float) -> bool:
+    def is_reusable(self, now: float) -> bool:
         """
         Whether the connection can be reused.
 
@@ -216,15 +221,15 @@ class BackendConnection(Backend):
         return (
             self._phase is _IDLE
             and now < self.deadline
-            and (not self._poll.poll(0) or self._got_nothing())
+            and (not self._poll.poll(0) or self._has_only_tls_messages())
         )
 
-    def _got_nothing(self) -> bool:
+    def _has_only_tls_messages(self) -> bool:
         """Whether the pending bytes were only TLS messages, such as late session tickets."""
         tls = self._transport.get_extra_info("tls")
         if tls is None:
             return False
-        tls.look()
+        tls.process_unread()
         return self._phase is _IDLE and not self.closed and not self._poll.poll(0)
 
     @property
@@ -238,11 +243,11 @@ class BackendConnection(Backend):
         tls = self._transport.get_extra_info("tls")
         return None if tls is None else tls.session
 
-    def rest(self, now: float, until: float) -> None:
+    def mark_idle(self, now: float, until: float) -> None:
         """Mark the connection as idle. It is closed at monotonic time `until`."""
-        self.kept = True
-        self.quiet_since = now + self.rests_for
-        self.rests_for = 0.0
+        self.was_pooled = True
+        self.idle_since = now + self.reuse_delay_s
+        self.reuse_delay_s = 0.0
         self.deadline = until
 
     def close(self) -> None:
@@ -256,34 +261,36 @@ class BackendConnection(Backend):
     def on_deadline(self, now: float) -> None:
         """Handle expiry of the response header timeout, the stall timeout or the idle timeout."""
         phase, exchange = self._phase, self._exchange
-        if phase is _HEAD and self._unread:
-            unread = unacknowledged(self._transport)
-            if moves(self._unread, unread):
-                self._unread = unread
+        if phase is _HEAD and self._unacked:
+            unacked = unacked_bytes(self._transport)
+            if has_progressed(self._unacked, unacked):
+                self._unacked = unacked
                 self.deadline = now + self.pool.response_timeout
                 return
-        if more := self._be_patient(self._head if phase is _BODY else None):
-            self.deadline = now + more
+        if extension := self._extend_timeout(self._head if phase is _BODY else None):
+            self.deadline = now + extension
             return
         self.deadline = NEVER
         self.close()
         if exchange is not None:
-            what = "response_header" if phase is _HEAD else "stall"
-            exchange.backend_failed(Failure.TIMEOUT, f"the upstream's timeouts.{what} expired")
+            timeout_name = "response_header" if phase is _HEAD else "stall"
+            exchange.on_backend_failure(
+                Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired"
+            )
 
-    def _be_patient(self, head: ResponseHead | None) -> float:
+    def _extend_timeout(self, head: ResponseHead | None) -> float:
         """Return the seconds by which to extend the timeout of an event stream or long poll."""
         exchange = self._exchange
-        more = 0.0 if exchange is None else more_patience(exchange, head, self._stall_s)
+        extension = 0.0 if exchange is None else timeout_extension(exchange, head, self._stall_s)
         if head is not None:
-            self._stall_s += more
-        return more
+            self._stall_s += extension
+        return extension
 
     # Called by `Exchange`.
 
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -291,73 +298,73 @@ class BackendConnection(Backend):
         now: float,
     ) -> None:
         fields = head.fields
-        block = request_block(head, host, exchange.client_info, via, exchange.upgrade)
+        block = build_request_headers(head, host, exchange.client_info, via, exchange.upgrade)
         data = b"".join((
             head.method, b" ", head.target, b" HTTP/1.1\r\nX-Request-ID: ", exchange.request_id,
             block,
         ))  # fmt: skip
-        whole, payload = True, _NOTHING
+        complete, payload = True, _EMPTY
         if body is not None:
             self._chunked = fields.chunked
-            payload = self._framed(body.begin(), body)
+            payload = self._frame_body(body.initial_data(), body)
             # With Expect: 100-continue, the backend must respond before the body is sent.
-            whole = body.last or fields.expects_continue
-        if fields.login:
-            self.owned = True
-        self._whole = whole
+            complete = body.is_last_chunk or fields.expects_continue
+        if fields.auth_scheme:
+            self.pinned = True
+        self._request_done = complete
         self._written_at = now
         self._stall_s = self.pool.stall_timeout
         self._exchange = exchange
         self._phase = _HEAD
-        self._unread = 0
-        self.carried += 1
-        self.deadline = now + self.pool.response_timeout if whole else NEVER
+        self._unacked = 0
+        self.request_count += 1
+        self.deadline = now + self.pool.response_timeout if complete else NEVER
         if len(payload) > COPIED_BYTES_MAX:
-            self._unread = UNKNOWN  # The timeout restarts while the backend keeps reading.
-            self._set_response_clock()
+            self._unacked = UNKNOWN  # The timeout restarts while the backend keeps reading.
+            self._reset_response_timer()
             self._transport.writelines([data, payload])
         else:
             self._transport.write(b"".join((data, payload)) if payload else data)
 
-    def send(self, payload: Octets, body: RequestBody) -> None:
-        self._whole = body.last
+    def send_body(self, payload: BytesLike, body: RequestBody) -> None:
+        self._request_done = body.is_last_chunk
         self._written_at = monotonic()
-        self._unread = UNKNOWN
-        self._transport.write(self._framed(payload, body))
-        self._set_response_clock()
+        self._unacked = UNKNOWN
+        self._transport.write(self._frame_body(payload, body))
+        self._reset_response_timer()
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         return self._transport.get_write_buffer_size()
 
-    def bare_transport(self) -> asyncio.Transport | None:
+    def splice_target(self) -> asyncio.Transport | None:
         transport = self._transport
-        waits = self.clogged or transport.is_closing() or transport.get_write_buffer_size()
-        sealed = transport.get_extra_info("tls") is not None
-        if self._chunked or waits or sealed:
+        busy = self.write_paused or transport.is_closing() or transport.get_write_buffer_size()
+        is_tls = transport.get_extra_info("tls") is not None
+        if self._chunked or busy or is_tls:
             return None
         # A socket error is reported only once, and must reach `connection_lost`, not the splice.
         return None if self._poll.poll(0) else transport
 
-    def _framed(self, payload: Octets, body: RequestBody) -> Octets:
+    def _frame_body(self, payload: BytesLike, body: RequestBody) -> BytesLike:
         if not self._chunked:
             return payload
-        data = chunk(payload) if payload else b""
-        return data + last_chunk(body.trailers) if body.last else data
+        data = encode_chunk(payload) if payload else b""
+        return data + encode_last_chunk(body.trailers) if body.is_last_chunk else data
 
-    def waited(self, now: float) -> float:
+    def wait_time(self, now: float) -> float:
         waited = now - self._written_at
-        return waited if self._whole or self.clogged else -waited
+        return waited if self._request_done or self.write_paused else -waited
 
-    def relay(self, data: bytes) -> None:
-        self._unread = UNKNOWN
+    def send_tunnel_data(self, data: bytes) -> None:
+        self._unacked = UNKNOWN
         self._transport.write(data)
 
-    def await_request(self) -> None:
-        self._whole = False
-        self._set_response_clock()
+    def suspend_timeout(self) -> None:
+        self._request_done = False
+        self._reset_response_timer()
 
-    def end_writing(self) -> None:
+    def half_close(self) -> None:
         self.expires = 0.0
         if self._phase is _HEAD and self.deadline != NEVER:
             self.deadline = min(self.deadline, monotonic() + self.pool.response_timeout)
@@ -368,14 +375,14 @@ class BackendConnection(Backend):
         if not self._transport.is_closing() and self._transport.can_write_eof():
             self._transport.write_eof()
 
-    def release(self, exchange: RunningExchange, now: float) -> None:
-        if self.owned:
-            exchange.keep_login(self, now)
+    def release(self, exchange: ExchangeInterface, now: float) -> None:
+        if self.pinned:
+            exchange.pin_connection(self, now)
         else:
-            self.pool.put(self, now)
+            self.pool.release(self, now)
 
-    def keep_alive(self) -> None:
-        keep_alive(self._transport)
+    def enable_tcp_keepalive(self) -> None:
+        set_tcp_keepalive(self._transport)
 
     def pause_reading(self) -> None:
         if self._phase is _IDLE:
@@ -391,29 +398,29 @@ class BackendConnection(Backend):
             if self._splice is None and not self._begin_splice():
                 self._transport.resume_reading()
         self.deadline = monotonic() + self._stall_s
-        self._set_response_clock()
+        self._reset_response_timer()
 
-    def _set_response_clock(self) -> None:
+    def _reset_response_timer(self) -> None:
         """Restart or suspend the response header timeout, if headers are expected."""
         if self._phase is _HEAD:
-            due = (self._whole or self.clogged) and not self._paused
+            due = (self._request_done or self.write_paused) and not self._paused
             wait = self.pool.response_timeout
-            if self._unread:
-                wait = min(wait, FIRST_LOOK_S)
+            if self._unacked:
+                wait = min(wait, FIRST_CHECK_S)
             self.deadline = monotonic() + wait if due else NEVER
 
     # Response parsing.
 
-    def _take_head(self, data: bytes) -> bytes:
+    def _process_head(self, data: bytes) -> bytes:
         """Parse one header block. After a 1xx response, return the bytes that follow it."""
         head = self._head
-        if head is None or not data.startswith(head.octets):
+        if head is None or not data.startswith(head.raw):
             try:
                 head = self._read_head(data)
             except BackendError as error:
-                if (plain := in_crlf(data)) is not data:
-                    return self._take_head(plain)
-                self._fail(error.message)
+                if (normalised := convert_lf_to_crlf(data)) is not data:
+                    return self._process_head(normalised)
+                self._fail_attempt(error.message)
                 return b""
             if head is None:
                 self._buffer = data
@@ -421,112 +428,124 @@ class BackendConnection(Backend):
         self._buffer = b""
         exchange = self._exchange
         assert exchange is not None, "internal error: response headers without a request"
-        size = len(head.octets)
+        size = len(head.raw)
         if head.status < 200:
-            return self._take_interim(exchange, head, data[size:])
-        big = len(data) - size > COPIED_BYTES_MAX
-        self._take_final(exchange, head, memoryview(data)[size:] if big else data[size:])
+            return self._handle_interim_response(exchange, head, data[size:])
+        large = len(data) - size > COPIED_BYTES_MAX
+        self._handle_final_response(
+            exchange, head, memoryview(data)[size:] if large else data[size:]
+        )
         return b""
 
     def _read_head(self, data: bytes) -> ResponseHead | None:
         """Parse new response headers. Return None if incomplete; raise BackendError if invalid."""
-        head = None if self._buffer else begun_response(data, self._head)
-        if head is None or len(head.octets) > REPLY_HEAD_BYTES_MAX:
+        head = None if self._buffer else try_fast_response(data, self._head)
+        if head is None or len(head.raw) > RESPONSE_HEAD_BYTES_MAX:
             seen = len(self._buffer)
             end = data.find(END_OF_HEAD, max(seen - 3, 0))
-            if end > REPLY_HEAD_BYTES_MAX or (end < 0 and len(data) > REPLY_HEAD_BYTES_MAX):
+            if end > RESPONSE_HEAD_BYTES_MAX or (end < 0 and len(data) > RESPONSE_HEAD_BYTES_MAX):
                 raise BackendError(
-                    f"the response headers are larger than {REPLY_HEAD_BYTES_MAX} bytes"
+                    f"the response headers are larger than {RESPONSE_HEAD_BYTES_MAX} bytes"
                 )
             if end < 0:
-                judge_response_begun(data, seen)
+                validate_partial_response(data, seen)
                 return None
-            head = read_response(data[: end + 4], self._head)
-        self._head = head if len(head.octets) <= HEAD_REMEMBERED_MAX else None
+            head = parse_response(data[: end + 4], self._head)
+        self._head = head if len(head.raw) <= HEAD_CACHED_MAX else None
         if self._head is None:
-            self._be_patient(head)  # Decide now, since these headers are too large to retain.
+            self._extend_timeout(head)  # Decide now, since these headers are too large to retain.
         return head
 
-    def _take_final(self, exchange: RunningExchange, head: ResponseHead, rest: Octets) -> None:
+    def _handle_final_response(
+        self, exchange: ExchangeInterface, head: ResponseHead, rest: BytesLike
+    ) -> None:
         fields = head.fields
         self.idle_hint = fields.keep_alive
-        if fields.close or (not head.minor and (fields.chunked or not fields.persists)):
+        if fields.close or (not head.minor and (fields.chunked or not fields.persistent)):
             self.expires = 0.0
-            if head.status == 408 and self.kept and exchange.repeatable:
+            if head.status == 408 and self.was_pooled and exchange.is_retryable:
                 # The backend's idle timeout expired before the request came (RFC 9110 15.5.9).
-                self._fail("the backend timed out an idle keep-alive connection", Failure.STALE)
+                self._fail_attempt(
+                    "the backend timed out an idle keep-alive connection", Failure.STALE
+                )
                 return
         now = monotonic()
-        self._body = body = response_body(exchange.method, head.status, fields)
+        self._body = body = response_body_reader(exchange.method, head.status, fields)
         if body is None:
             if fields.length:  # The method or status forbids a body, but some servers send one.
-                self._mind_a_body(exchange.method)
-            exchange.response_started(head, None, b"", now)
-            self._end(rest, now)
+                self._guard_against_stray_body(exchange.method)
+            exchange.on_response_head(head, None, b"", now)
+            self._finish_response(rest, now)
             return
         try:
-            payload, rest_after = body.take(rest) if rest else (rest, None)
+            payload, rest_after = body.feed(rest) if rest else (rest, None)
         except FramingError as error:
-            self._fail(str(error))
+            self._fail_attempt(str(error))
             return
         if fields.chunked and rest_after is not None and not (fields.trailer or body.trailers):
             # The whole body is here, so send it in one write with Content-Length.
             head = head.with_length(len(payload))
         self._phase = _BODY
         self.deadline = now + self._stall_s
-        if not rest and fields.length < WAITING_BODY_MAX:
-            acknowledge(self._transport)
-        exchange.response_started(head, body, payload, now)
+        if not rest and fields.length < QUICKACK_BODY_MAX:
+            send_quickack(self._transport)
+        exchange.on_response_head(head, body, payload, now)
         if rest_after is not None:
-            self._end(rest_after, now)
+            self._finish_response(rest_after, now)
 
-    def _mind_a_body(self, method: bytes) -> None:
+    def _guard_against_stray_body(self, method: bytes) -> None:
         """
         Prevent an illegal response body from being read as the next request's response.
 
         Polling before reuse is not enough, because the body may arrive just after the poll.
         """
-        if self.owned:
+        if self.pinned:
             return  # The next request is from the same client.
         if method == b"HEAD":
             self.expires = 0.0
         else:
-            self.rests_for = REST_S
+            self.reuse_delay_s = REUSE_DELAY_S
 
-    def _take_interim(self, exchange: RunningExchange, head: ResponseHead, rest: bytes) -> bytes:
+    def _handle_interim_response(
+        self, exchange: ExchangeInterface, head: ResponseHead, rest: bytes
+    ) -> bytes:
         """Forward a 1xx response or start a tunnel. Return the bytes that remain to be parsed."""
         if head.status == 101 and exchange.upgrade and head.fields.upgrade == exchange.upgrade:
             self.expires = 0.0
-            self._body = CloseBody()
+            self._body = CloseDelimitedBody()
             self._phase = _BODY
             self._stall_s = NEVER  # The tunnel has its own idle timeout.
             self.deadline = NEVER
-            exchange.switched(head, rest, monotonic())
+            exchange.on_upgrade(head, rest, monotonic())
             return b""
         if head.status == 101:
-            self._fail("the backend switched protocols without an Upgrade request")
+            self._fail_attempt("the backend switched protocols without an Upgrade request")
             return b""
-        self._set_response_clock()  # The backend is alive and working on the request.
-        exchange.interim(head)
+        self._reset_response_timer()  # The backend is alive and working on the request.
+        exchange.on_interim_response(head)
         return rest
 
-    def _take_body(self, data: bytes) -> None:
+    def _process_body(self, data: bytes) -> None:
         exchange, body = self._exchange, self._body
         assert exchange is not None, "internal error: a response body without a request"
         assert body is not None, "internal error: no response body is expected"
         try:
-            payload, rest = body.take(data)
+            payload, rest = body.feed(data)
         except FramingError as error:
-            self._fail(str(error))
+            self._fail_attempt(str(error))
             return
         now = monotonic()
         if self.deadline != NEVER:
             self.deadline = now + self._stall_s
         if payload:
-            exchange.response_continued(payload)
+            exchange.on_response_data(payload)
         if rest is not None:
-            self._end(rest, now)
-        elif isinstance(body, LengthBody) and body.left >= SPLICED_MIN and not self._paused:
+            self._finish_response(rest, now)
+        elif (
+            isinstance(body, LengthBody)
+            and body.remaining >= DOWNLOAD_SPLICE_MIN
+            and not self._paused
+        ):
             self._begin_splice()
 
     def _begin_splice(self) -> bool:
@@ -536,54 +555,57 @@ class BackendConnection(Backend):
             exchange is None
             or self._phase is not _BODY
             or not isinstance(body, LengthBody)
-            or body.left < SPLICED_MIN
-            or not self._whole  # After a failed write, this class must read the remaining data.
-            or Splice.running >= SPLICES_MAX
+            or body.remaining < DOWNLOAD_SPLICE_MIN
+            # After a failed write, this class must read the remaining data.
+            or not self._request_done
+            or Splice.active_count >= SPLICES_MAX
             or transport.is_closing()
             or transport.get_extra_info("tls") is not None
         ):
             return False
-        client = exchange.bare_client()
+        client = exchange.client_splice_target()
         if client is None:
             return False
         try:
-            self._splice = Splice(transport, client, body.left, self._passed, self._splice_ended)
+            self._splice = Splice(
+                transport, client, body.remaining, self._on_spliced, self._on_splice_end
+            )
         except OSError:  # Out of descriptors or pipe memory, so fall back to copying.
             return False
         transport.pause_reading()
         return True
 
-    def _passed(self, octets: int) -> None:
+    def _on_spliced(self, size: int) -> None:
         """Account for bytes that were spliced from the backend to the client."""
         exchange, body = self._exchange, self._body
         assert exchange is not None, "internal error: splicing a response without a request"
         assert isinstance(body, LengthBody), "internal error: splicing a body of unknown length"
-        body.left -= octets
+        body.remaining -= size
         self.deadline = monotonic() + self._stall_s
-        exchange.response_passed(octets)
+        exchange.on_response_spliced(size)
 
-    def _splice_ended(self, error: Exception | None) -> None:
+    def _on_splice_end(self, error: Exception | None) -> None:
         self._drop_splice()
         if isinstance(error, ConnectionError):
-            self._fail("the backend reset the connection", Failure.RESET)
+            self._fail_attempt("the backend reset the connection", Failure.RESET)
             return
         # A normal read detects EOF, and copies the rest if splice(2) is not permitted.
         self._transport.resume_reading()
         if error is None:
-            self._end(b"", monotonic())
+            self._finish_response(b"", monotonic())
 
     def _drop_splice(self) -> None:
         splice, self._splice = self._splice, None
         if splice is not None:
             splice.close()
 
-    def _end(self, rest: Octets, now: float) -> None:
+    def _finish_response(self, rest: BytesLike, now: float) -> None:
         """Finish a complete response. `rest` holds any bytes that were received after it."""
         exchange = self._exchange
         if exchange is None:
             return  # The request was aborted while it processed the last data.
         if self._body is not None and self._body.trailers:
-            exchange.trailed(self._body.trailers)
+            exchange.on_response_trailers(self._body.trailers)
         self._exchange = None
         self._phase = _IDLE
         self.deadline = NEVER
@@ -591,21 +613,21 @@ class BackendConnection(Backend):
             self._paused = False
             self._transport.resume_reading()
         # Reuse is unsafe if bytes followed the response, or if the request is not fully written.
-        exchange.response_ended(now, reusable=not rest and not self.clogged)
+        exchange.on_response_end(now, reusable=not rest and not self.write_paused)
 
-    def _take_last_words(self) -> bool:
+    def _read_after_reset(self) -> bool:
         """Read the data that arrived before a reset. Return True if it ended with EOF."""
         self.expires = 0.0
         if self._transport.get_extra_info("tls") is not None:
             return False  # The TLS transport has already read it.
-        for data in unread(self._transport):
+        for data in read_remaining(self._transport):
             if self._exchange is None or not data:
                 return not data
             self.data_received(data)
         return False
 
-    def _fail(self, detail: str, failure: Failure = Failure.BAD_RESPONSE) -> None:
+    def _fail_attempt(self, detail: str, failure: Failure = Failure.BAD_RESPONSE) -> None:
         exchange = self._exchange
         self.close()
         if exchange is not None:
-            exchange.backend_failed(failure, detail)
+            exchange.on_backend_failure(failure, detail)

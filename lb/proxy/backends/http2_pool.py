@@ -8,26 +8,28 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import Failure
-from lb.errors import OurError
+from lb.errors import InternalError
 from lb.http2 import resets
 from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
-from lb.proxy.backends.connection import ANY, Backend, Opening
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
 from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
-from lb.proxy.backends.pool import CONNECTS_MAX, Awaited, Pool, in_words
-from lb.proxy.sockets.deadlines import NEVER, Deadlines
+from lb.proxy.backends.pool import CONNECTS_MAX, PendingConnect, Pool, format_connect_error
+from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
-LEARNT_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
+LEARNED_LIMIT_TTL_S: Final = (
+    600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
+)
 
 
-class StreamWaiter(Awaited):
+class StreamWaiter(PendingConnect):
     """A request that is waiting for a new connection, or for a free stream on an existing one."""
 
     __slots__ = ("_pool", "deadline", "started")
 
-    def __init__(self, pool: Http2Pool, exchange: RunningExchange, timeout: float) -> None:
+    def __init__(self, pool: Http2Pool, exchange: ExchangeInterface, timeout: float) -> None:
         super().__init__(exchange)
         self._pool = pool
         self.started = monotonic()
@@ -36,10 +38,10 @@ class StreamWaiter(Awaited):
     def on_deadline(self, now: float) -> None:
         """Fail the request, because `timeouts.connect` has expired."""
         detail = "the upstream's timeouts.connect expired"
-        self._pool.turn_away(self, Failure.CONNECT_TIMEOUT, detail)
+        self._pool.fail_waiter(self, Failure.CONNECT_TIMEOUT, detail)
 
 
-class Dial:
+class Http2ConnectAttempt:
     """A pending connection. It remains pending until the backend's SETTINGS frame has arrived."""
 
     __slots__ = ("_pool", "_task", "connection", "deadline")
@@ -48,26 +50,28 @@ class Dial:
         self._pool = pool
         self.connection: Http2BackendConnection | None = None
         self.deadline = monotonic() + timeout
-        self._task = pool.dial(self._make, ANY)
-        self._task.add_done_callback(self._done)
+        self._task = pool.open_connection(self._create_protocol, DEFAULT_KEY)
+        self._task.add_done_callback(self._on_connect_done)
 
     def on_deadline(self, now: float) -> None:
         """Cancel the connection attempt, and fail any requests that are still waiting."""
-        self._pool.dial_failed(self, None)
+        self._pool.on_connect_failed(self, None)
         self._task.cancel()
         if self.connection is not None:
             self.connection.close()
 
-    def _make(self) -> Http2BackendConnection:
-        self.connection = self._pool.make_shared()
+    def _create_protocol(self) -> Http2BackendConnection:
+        self.connection = self._pool.create_protocol()
         return self.connection
 
-    def _done(self, task: asyncio.Task[tuple[asyncio.Transport, Http2BackendConnection]]) -> None:
+    def _on_connect_done(
+        self, task: asyncio.Task[tuple[asyncio.Transport, Http2BackendConnection]]
+    ) -> None:
         error = None if task.cancelled() else task.exception()
         if task.cancelled() or error is not None:
-            self._pool.dial_failed(self, error)
+            self._pool.on_connect_failed(self, error)
         if error is not None and not isinstance(error, OSError):
-            raise OurError(f"internal error while connecting: {error!r}") from error
+            raise InternalError(f"internal error while connecting: {error!r}") from error
 
 
 class Http2Pool(Pool):
@@ -77,77 +81,83 @@ class Http2Pool(Pool):
         self,
         address: str,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: DeadlineTimer,
         rng: random.Random,
     ) -> None:
         self._connections: list[Http2BackendConnection] = []
-        self._places: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
-        self._dials: set[Dial] = set()
+        self._waiters: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
+        self._connecting: set[Http2ConnectAttempt] = set()
         self._head_max = HEAD_BYTES_MAX, 0.0  # header size limit, and when it expires
         self.resets_max = resets.RESETS_MAX  # RST_STREAM limit per connection
         self._resets_max_until = NEVER  # when a lower limit expires
         self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
         self.watch = deadlines.watch
-        self.unwatch = deadlines.forget
+        self.unwatch = deadlines.unwatch
         super().__init__(address, loop, deadlines, rng)
 
     # Called by `Exchange`.
 
-    def take(self, now: float) -> Backend | None:
+    def acquire(self, now: float) -> BackendStream | None:
         for connection in self._connections:
-            if connection.takes(now):
+            if connection.can_open_stream(now):
                 return Http2BackendStream(connection, self.response_timeout, self.stall_timeout)
         return None
 
-    def take_of(self, opening: Opening, now: float, *, calm: bool = False) -> Backend | None:
-        return self.take(now)
+    def acquire_matching(
+        self, pool_key: PoolKey, now: float, *, avoid_race: bool = False
+    ) -> BackendStream | None:
+        return self.acquire(now)
 
-    def connect(self, exchange: RunningExchange, opening: Opening = ANY) -> Awaited | None:
-        if len(self._places) >= CONNECTS_MAX:
+    def connect(
+        self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY
+    ) -> PendingConnect | None:
+        if len(self._waiters) >= CONNECTS_MAX:
             return None
-        place = StreamWaiter(self, exchange, self.connect_timeout)
-        self._places[place] = None
-        self.watch(place)
-        self._loop.call_soon(self._serve)
-        return place
+        waiter = StreamWaiter(self, exchange, self.connect_timeout)
+        self._waiters[waiter] = None
+        self.watch(waiter)
+        self._loop.call_soon(self._serve_waiters)
+        return waiter
 
-    def turn_away(self, place: StreamWaiter, failure: Failure, detail: str) -> None:
+    def fail_waiter(self, waiter: StreamWaiter, failure: Failure, detail: str) -> None:
         """Remove a waiting request from the queue, and report a connection failure to it."""
-        exchange = self._leave(place)
+        exchange = self._remove_waiter(waiter)
         if exchange is not None:
-            exchange.connect_failed(failure, detail)
+            exchange.on_connect_failed(failure, detail)
 
-    def _leave(self, place: StreamWaiter) -> RunningExchange | None:
-        self._places.pop(place, None)
-        self.unwatch(place)
-        place.deadline = NEVER
-        exchange, place.exchange = place.exchange, None
+    def _remove_waiter(self, waiter: StreamWaiter) -> ExchangeInterface | None:
+        self._waiters.pop(waiter, None)
+        self.unwatch(waiter)
+        waiter.deadline = NEVER
+        exchange, waiter.exchange = waiter.exchange, None
         return exchange
 
-    def _serve(self) -> None:
+    def _serve_waiters(self) -> None:
         """Give streams to waiting requests in FIFO order, and open connections for the rest."""
         now, full = monotonic(), False
-        for place in tuple(self._places):
-            if place.exchange is None:
-                self._leave(place)
-            elif not full and (stream := self.take(now)) is not None:
-                exchange = self._leave(place)
+        for waiter in tuple(self._waiters):
+            if waiter.exchange is None:
+                self._remove_waiter(waiter)
+            elif not full and (stream := self.acquire(now)) is not None:
+                exchange = self._remove_waiter(waiter)
                 if exchange is not None:
-                    exchange.connected(stream, now - place.started)
+                    exchange.on_connected(stream, now - waiter.started)
             else:
                 full = True
-        while len(self._dials) * min(BACKEND_STREAMS_MAX, self.resets_max) < len(self._places):
-            dial = Dial(self, self.connect_timeout)
-            self._dials.add(dial)
-            self.watch(dial)
+        while len(self._connecting) * min(BACKEND_STREAMS_MAX, self.resets_max) < len(
+            self._waiters
+        ):
+            attempt = Http2ConnectAttempt(self, self.connect_timeout)
+            self._connecting.add(attempt)
+            self.watch(attempt)
 
     # Called by established and pending connections.
 
-    def make_shared(self) -> Http2BackendConnection:
+    def create_protocol(self) -> Http2BackendConnection:
         """Create the asyncio protocol for a new connection."""
         if monotonic() >= self._resets_max_until:
             self.resets_max, self._resets_max_until = resets.RESETS_MAX, NEVER
-        return Http2BackendConnection(self, self._loop, monotonic() + self.age())
+        return Http2BackendConnection(self, self._loop, monotonic() + self.connection_lifetime())
 
     def head_max(self, now: float) -> int:
         """Return the request header size limit to assume unless the backend announces one."""
@@ -156,81 +166,83 @@ class Http2Pool(Pool):
 
     def learn_head_max(self, size: int, now: float) -> None:
         """Lower the header size limit to `size` bytes, after the backend rejected `size + 1`."""
-        self._head_max = size, now + LEARNT_S
+        self._head_max = size, now + LEARNED_LIMIT_TTL_S
         for connection in self._connections:
             connection.learn_head_max(size)
 
     def learn_resets_max(self, count: int, now: float) -> None:
         """Lower the limit on resets, after the backend has closed a connection over them."""
         self.resets_max = min(self.resets_max, count)
-        self._resets_max_until = now + LEARNT_S
+        self._resets_max_until = now + LEARNED_LIMIT_TTL_S
 
-    def learn_silence(self, since: float) -> None:
+    def avoid_silent_since(self, since: float) -> None:
         """Avoid every connection that is as silent as a dead one: an outage often cuts all."""
         self.silent_since = max(self.silent_since, since)
 
-    def dial_failed(self, dial: Dial, error: BaseException | None) -> None:
+    def on_connect_failed(self, attempt: Http2ConnectAttempt, error: BaseException | None) -> None:
         """Fail all waiting requests after a connection error. `error` is None for a timeout."""
-        if dial not in self._dials:
+        if attempt not in self._connecting:
             return
-        self._end(dial)
+        self._remove_attempt(attempt)
         if error is None:
-            self._refuse(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
+            self._fail_all_waiters(
+                Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired"
+            )
         else:
-            self._refuse(self.blame(error), in_words(error))
+            self._fail_all_waiters(self.classify_error(error), format_connect_error(error))
 
-    def _end(self, dial: Dial) -> None:
-        self._dials.discard(dial)
-        self.unwatch(dial)
+    def _remove_attempt(self, attempt: Http2ConnectAttempt) -> None:
+        self._connecting.discard(attempt)
+        self.unwatch(attempt)
 
-    def _refuse(self, failure: Failure, why: str) -> None:
-        for place in tuple(self._places):
-            self.turn_away(place, failure, why)
+    def _fail_all_waiters(self, failure: Failure, reason: str) -> None:
+        for waiter in tuple(self._waiters):
+            self.fail_waiter(waiter, failure, reason)
 
-    def ready(self, connection: Http2BackendConnection, now: float) -> None:
+    def on_connection_ready(self, connection: Http2BackendConnection, now: float) -> None:
         """Start using a connection that can now accept streams."""
-        for dial in tuple(self._dials):
-            if dial.connection is connection:
-                self._end(dial)
+        for attempt in tuple(self._connecting):
+            if attempt.connection is connection:
+                self._remove_attempt(attempt)
         if connection not in self._connections:  # A known connection may become ready again.
             self._connections.append(connection)
             self.watch(connection)
         connection.deadline = now + self._idle_s
-        self._serve()
+        self._serve_waiters()
         if not connection.streams:
-            self.rested(connection, now)
+            self.on_connection_idle(connection, now)
 
-    def rested(self, connection: Http2BackendConnection, now: float) -> None:
+    def on_connection_idle(self, connection: Http2BackendConnection, now: float) -> None:
         """
         Start the idle timeout of a connection that has no streams, or close it if it is spent.
         """
-        connection.quiet_since = now
-        if self._closing or now >= connection.expires or connection.is_spent(now):
+        connection.idle_since = now
+        if self._closing or now >= connection.expires or connection.is_exhausted(now):
             connection.close()
         else:
-            idle_s = min(self._idle_s, self._limit.allowed(now))
-            connection.deadline = min(now + idle_s, connection.doubted_at)
+            idle_s = min(self._idle_s, self._idle_estimator.max_idle_s(now))
+            connection.deadline = min(now + idle_s, connection.presumed_dead_at)
 
-    def has_room(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake the waiting requests, because a stream has closed."""
-        if self._places:
-            self._loop.call_soon(self._serve)
+        if self._waiters:
+            self._loop.call_soon(self._serve_waiters)
 
-    def ended_early(self, connection: Http2BackendConnection) -> None:
+    def record_idle_close(self, connection: Http2BackendConnection) -> None:
         """Update the keep-alive timeout estimate after the backend closed an idle connection."""
         now = monotonic()
-        self._limit.closed(now - connection.quiet_since, now)
+        self._idle_estimator.record_close(now - connection.idle_since, now)
 
-    def gone(self, connection: Http2BackendConnection, why: str) -> None:
+    def on_connection_lost(self, connection: Http2BackendConnection, reason: str) -> None:
         """Remove a closed connection. If it never became ready, fail the waiting requests."""
         self.unwatch(connection)
         if connection in self._connections:
             self._connections.remove(connection)
             return
-        for dial in tuple(self._dials):
-            if dial.connection is connection:
-                self._end(dial)
-                self._refuse(Failure.TLS, why)
+        for attempt in tuple(self._connecting):
+            if attempt.connection is connection:
+                self._remove_attempt(attempt)
+                self._fail_all_waiters(Failure.TLS, reason)
 
     # Idle connections.
 
@@ -242,21 +254,21 @@ class Http2Pool(Pool):
     def busy_count(self) -> int:
         return len(self._connections) - self.idle_count
 
-    def close_idle(self) -> None:
-        super().close_idle()
-        if not any(place.exchange for place in self._places):
-            for dial in tuple(self._dials):
-                dial.on_deadline(monotonic())  # Cancel it, since no request is waiting.
+    def drain(self) -> None:
+        super().drain()
+        if not any(waiter.exchange for waiter in self._waiters):
+            for attempt in tuple(self._connecting):
+                attempt.on_deadline(monotonic())  # Cancel it, since no request is waiting.
 
-    def drop_idle(self) -> None:
+    def close_idle_connections(self) -> None:
         for connection in tuple(self._connections):
             if not connection.streams:
                 connection.close()
 
-    def drop_unused(self) -> None:
-        self.drop_idle()
+    def close_unused_connections(self) -> None:
+        self.close_idle_connections()
 
-    def _outdate(self) -> None:
-        super()._outdate()
+    def _expire_connections(self) -> None:
+        super()._expire_connections()
         for connection in self._connections:
             connection.expires = 0.0

@@ -12,38 +12,40 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-REST_S = 0.02  # A close or stray data that follows a response arrives within this time.
+REUSE_DELAY_S = 0.02  # A close or stray data that follows a response arrives within this time.
 MARGIN: Final = 0.75  # fraction of the shortest observed timeout that is considered safe
-DOUBLES_EVERY_S: Final = 60.0  # The allowed idle time doubles at this interval.
-FORGOTTEN_AFTER_S: Final = 600.0
+DOUBLING_INTERVAL_S: Final = 60.0  # The allowed idle time doubles at this interval.
+OBSERVATION_TTL_S: Final = 600.0
 
 
-class IdleLimit:
+class IdleTimeoutEstimator:
     """The estimated keep-alive timeout of one backend. All times are monotonic seconds."""
 
-    __slots__ = ("_seen", "_shortest", "wary_until")
+    __slots__ = ("_observed_at", "_shortest", "valid_until")
 
     def __init__(self) -> None:
         self._shortest = inf
-        self._seen = 0.0  # when `_shortest` was last updated
-        self.wary_until = 0.0  # when the observations expire
+        self._observed_at = 0.0  # when `_shortest` was last updated
+        self.valid_until = 0.0  # when the observations expire
 
-    def closed(self, idled: float, now: float) -> None:
-        """Record that the backend closed a connection after it was idle for `idled` seconds."""
-        if now >= self._seen + FORGOTTEN_AFTER_S:
+    def record_close(self, idle_s: float, now: float) -> None:
+        """Record that the backend closed a connection after it was idle for `idle_s` seconds."""
+        if now >= self._observed_at + OBSERVATION_TTL_S:
             self._shortest = inf
-        self.wary_until = now + FORGOTTEN_AFTER_S
-        if idled >= REST_S:  # An immediate close reveals nothing about the idle timeout.
-            self._shortest = min(idled, self._shortest * self._growth(now))
-            self._seen = now
+        self.valid_until = now + OBSERVATION_TTL_S
+        if idle_s >= REUSE_DELAY_S:  # An immediate close reveals nothing about the idle timeout.
+            self._shortest = min(idle_s, self._shortest * self._growth_factor(now))
+            self._observed_at = now
 
-    def allowed(self, now: float) -> float:
+    def max_idle_s(self, now: float) -> float:
         """Return the maximum idle time after which a connection may still be reused."""
-        return inf if now >= self.wary_until else self._shortest * MARGIN * self._growth(now)
+        return (
+            inf if now >= self.valid_until else self._shortest * MARGIN * self._growth_factor(now)
+        )
 
-    def suits(self, idled: float) -> bool:
+    def is_safe_idle_time(self, idle_s: float) -> bool:
         """Whether a connection with this idle time is safe for a request that cannot be retried."""
-        return REST_S <= idled < self._shortest * MARGIN
+        return REUSE_DELAY_S <= idle_s < self._shortest * MARGIN
 
-    def _growth(self, now: float) -> float:
-        return float(2 ** (min(now - self._seen, FORGOTTEN_AFTER_S) / DOUBLES_EVERY_S))
+    def _growth_factor(self, now: float) -> float:
+        return float(2 ** (min(now - self._observed_at, OBSERVATION_TTL_S) / DOUBLING_INTERVAL_S))

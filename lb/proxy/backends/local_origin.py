@@ -1,25 +1,25 @@
 """
 Local origins: sources of responses inside the proxy, such as static files and the cache.
 
-After `Exchange.serve`, a local origin is used through the same interface as a backend. Its
+After `Exchange.serve_locally`, a local origin is used through the same interface as a backend. Its
 responses therefore get the same plugins, backpressure and client protocols. It has no endpoint, so
 outlier detection and retries do not apply.
 """
 
 from __future__ import annotations
 
-from lb.http1.framing import Octets
-from lb.proxy.backends.connection import Backend
+from lb.http1.framing import BytesLike
+from lb.proxy.backends.connection import BackendStream
 from lb.proxy.bodies.request_body import RequestBody
-from lb.proxy.exchange_interface import RunningExchange
+from lb.proxy.exchange_interface import ExchangeInterface
 
 
-class LocalOrigin(Backend):
+class LocalOrigin(BackendStream):
     """
     Base class for an object that produces the response to a request locally.
 
-    `begin` must call `response_started`, then `response_continued` for any further body data, and
-    finally `response_ended`, either immediately or later. Between `pause_reading` and
+    `send_request` must call `on_response_head`, then `on_response_data` for any further body data,
+    and finally `on_response_end`, either immediately or later. Between `pause_reading` and
     `resume_reading`, it may deliver at most one more piece of the body. `close` is called if the
     request ends early. An origin reports its own failures with `end_early`.
     """
@@ -27,8 +27,8 @@ class LocalOrigin(Backend):
     __slots__ = ()
 
     def __init__(self) -> None:
-        self.clogged = False
-        self.rests_for = 0.0
+        self.write_paused = False
+        self.reuse_delay_s = 0.0
 
     def pause_reading(self) -> None:
         """Stop delivering the body, because the client is slow."""
@@ -36,7 +36,7 @@ class LocalOrigin(Backend):
     def resume_reading(self) -> None:
         """Resume delivering the body."""
 
-    def release(self, exchange: RunningExchange, now: float) -> None:
+    def release(self, exchange: ExchangeInterface, now: float) -> None:
         """Release resources after the whole response has been delivered."""
 
     def close(self) -> None:
@@ -44,11 +44,11 @@ class LocalOrigin(Backend):
 
     # A local origin ignores the request body.
 
-    def waited(self, now: float) -> float:
+    def wait_time(self, now: float) -> float:
         return 0.0
 
-    def send(self, payload: Octets, body: RequestBody) -> None: ...
-    def relay(self, data: bytes) -> None: ...
-    def await_request(self) -> None: ...
-    def end_writing(self) -> None: ...
-    def keep_alive(self) -> None: ...
+    def send_body(self, payload: BytesLike, body: RequestBody) -> None: ...
+    def send_tunnel_data(self, data: bytes) -> None: ...
+    def suspend_timeout(self) -> None: ...
+    def half_close(self) -> None: ...
+    def enable_tcp_keepalive(self) -> None: ...

@@ -11,66 +11,66 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.proxy.backends.connection import Backend, Opening
+from lb.proxy.backends.connection import BackendStream, PoolKey
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1 import BackendConnection
 from lb.proxy.backends.upstream import LiveUpstream
 
-LOGINS_MAX: Final = 8  # pinned upstreams per client connection
+PINNED_MAX: Final = 8  # pinned upstreams per client connection
 
 
-class Logins:
+class PinnedConnections:
     """The idle backend connections that are pinned to one client connection, one per upstream."""
 
-    __slots__ = ("_kept",)
+    __slots__ = ("_pinned",)
 
     def __init__(self) -> None:
-        self._kept: dict[str, tuple[LiveEndpoint, BackendConnection]] = {}
+        self._pinned: dict[str, tuple[LiveEndpoint, BackendConnection]] = {}
 
-    def endpoint(self, upstream: LiveUpstream) -> LiveEndpoint | None:
+    def pinned_endpoint(self, upstream: LiveUpstream) -> LiveEndpoint | None:
         """Return the endpoint that the client is pinned to, if it can still take requests."""
-        kept = self._kept.get(upstream.name)
-        return kept[0] if kept is not None and upstream.serves(kept[0]) else None
+        entry = self._pinned.get(upstream.name)
+        return entry[0] if entry is not None and upstream.can_serve_pinned(entry[0]) else None
 
-    def keep(
+    def pin(
         self,
         upstream: LiveUpstream,
         endpoint: LiveEndpoint,
-        connection: Backend,
+        connection: BackendStream,
         now: float,
     ) -> None:
         """Reserve a connection for the client's next request to `upstream`."""
         assert isinstance(connection, BackendConnection), (
             "internal error: connection-level login on HTTP/2"
         )
-        self._drop(upstream.name)
-        if len(self._kept) >= LOGINS_MAX:
-            self._drop(next(iter(self._kept)))
-        if connection.pool.put_aside(connection, now):
-            self._kept[upstream.name] = endpoint, connection
+        self._close_pinned(upstream.name)
+        if len(self._pinned) >= PINNED_MAX:
+            self._close_pinned(next(iter(self._pinned)))
+        if connection.pool.release_pinned(connection, now):
+            self._pinned[upstream.name] = endpoint, connection
 
-    def take(
-        self, upstream: LiveUpstream, endpoint: LiveEndpoint, opening: Opening, now: float
+    def acquire(
+        self, upstream: LiveUpstream, endpoint: LiveEndpoint, pool_key: PoolKey, now: float
     ) -> BackendConnection | None:
         """Return the pinned connection if it is usable for `endpoint`, or else close it."""
-        kept = self._kept.pop(upstream.name, None)
-        if kept is None:
+        entry = self._pinned.pop(upstream.name, None)
+        if entry is None:
             return None
         if (
-            kept[0] is endpoint
-            and kept[1].opening == opening
-            and kept[1].pool.take_back(kept[1], now)
+            entry[0] is endpoint
+            and entry[1].pool_key == pool_key
+            and entry[1].pool.acquire_pinned(entry[1], now)
         ):
-            return kept[1]
-        kept[1].close()
+            return entry[1]
+        entry[1].close()
         return None
 
     def close(self) -> None:
         """Close all pinned connections, because the client has disconnected."""
-        while self._kept:
-            self._kept.popitem()[1][1].close()
+        while self._pinned:
+            self._pinned.popitem()[1][1].close()
 
-    def _drop(self, upstream: str) -> None:
-        kept = self._kept.pop(upstream, None)
-        if kept is not None:
-            kept[1].close()
+    def _close_pinned(self, upstream: str) -> None:
+        entry = self._pinned.pop(upstream, None)
+        if entry is not None:
+            entry[1].close()

@@ -19,34 +19,34 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.balance.retry import Failure
 from lb.model import HTTPS, Upstream
-from lb.proxy.backends.connection import ANY, Backend, Opening
-from lb.proxy.backends.idle_estimator import IdleLimit
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
-from lb.proxy.sockets.deadlines import Deadlines
-from lb.support.linux import is_own_lack
+from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.support.linux import is_local_exhaustion
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 log = logging.getLogger(__name__)
 
 CONNECTS_MAX: Final = 1024  # pending connections per endpoint
-AGE_S: Final = 600.0
-AGE_JITTER: Final = 0.2  # so that connections do not all expire together
-WARN_AGAIN_S: Final = 60.0  # minimum interval between repeats of a warning
+LIFETIME_S: Final = 600.0
+LIFETIME_JITTER: Final = 0.2  # so that connections do not all expire together
+WARN_INTERVAL_S: Final = 60.0  # minimum interval between repeats of a warning
 
 
-A = TypeVar("A", bound=tls.App)
+A = TypeVar("A", bound=tls.AppProtocol)
 _NO_POLICY: Final = Upstream("")  # placeholder until `configure` is called
 
 
-class Awaited:
+class PendingConnect:
     """A request's pending wait for a connection. Setting `exchange` to None cancels the wait."""
 
     __slots__ = ("exchange",)
 
-    def __init__(self, exchange: RunningExchange) -> None:
-        self.exchange: RunningExchange | None = exchange
+    def __init__(self, exchange: ExchangeInterface) -> None:
+        self.exchange: ExchangeInterface | None = exchange
 
 
 class Pool(ABC):
@@ -56,7 +56,7 @@ class Pool(ABC):
         self,
         address: str,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: DeadlineTimer,
         rng: random.Random,
     ) -> None:
         self._address = address
@@ -64,13 +64,15 @@ class Pool(ABC):
         self._deadlines = deadlines
         self._rng = rng
         self._closing = False
-        self._limit = IdleLimit()
-        self.wary_until = 0.0  # until then, avoid racing the backend's idle close: see `IdleLimit`
+        self._idle_estimator = IdleTimeoutEstimator()
+        self.avoid_race_until = (
+            0.0  # until then, avoid racing the backend's idle close: see `IdleTimeoutEstimator`
+        )
         self.send_proxy = ""  # the PROXY protocol version to send, or ""
         self._context: ssl.SSLContext | None = None
-        self._name = ""
-        self.by_host = False  # The SNI name comes from the request's Host header.
-        self.particular = False  # A connection can be reused only for a matching `Opening`.
+        self._server_name = ""
+        self.sni_from_host = False  # The SNI name comes from the request's Host header.
+        self.is_keyed = False  # A connection can be reused only for a matching `PoolKey`.
         self._session: ssl.SSLSession | None = None  # for TLS session resumption
         self._last_warning = ""
         self._next_warning_at = 0.0
@@ -87,25 +89,31 @@ class Pool(ABC):
         send_proxy = "" if policy.proxy_protocol == "off" else policy.proxy_protocol
         if send_proxy != self.send_proxy:
             self.send_proxy = send_proxy
-            self._outdate()
-        self.particular = bool(send_proxy) or self.by_host
+            self._expire_connections()
+        self.is_keyed = bool(send_proxy) or self.sni_from_host
 
-    def secure(self, context: ssl.SSLContext, name: str, *, by_host: bool = False) -> None:
+    def configure_tls(
+        self, context: ssl.SSLContext, name: str, *, sni_from_host: bool = False
+    ) -> None:
         """
         Use TLS with `context` and the SNI name `name`.
 
-        If the settings have changed, existing connections are not reused. If `by_host` is set, the
-        SNI name comes from the Host header, and `name` is the fallback if Host has no DNS name.
+        If the settings have changed, existing connections are not reused. If `sni_from_host` is
+        set, the SNI name comes from the Host header, and `name` is the fallback if Host has no DNS
+        name.
         """
-        if context is not self._context or (name, by_host) != (self._name, self.by_host):
-            self._context, self._name, self.by_host = context, name, by_host
-            self.particular = bool(self.send_proxy) or by_host
-            self._outdate()
+        if context is not self._context or (name, sni_from_host) != (
+            self._server_name,
+            self.sni_from_host,
+        ):
+            self._context, self._server_name, self.sni_from_host = context, name, sni_from_host
+            self.is_keyed = bool(self.send_proxy) or sni_from_host
+            self._expire_connections()
 
-    def _outdate(self) -> None:
+    def _expire_connections(self) -> None:
         """Stop reusing the connections and TLS session that were made with the old settings."""
         self._session = None
-        self.drop_idle()
+        self.close_idle_connections()
 
     @property
     @abstractmethod
@@ -120,60 +128,65 @@ class Pool(ABC):
     # Called by `Exchange`.
 
     @abstractmethod
-    def take(self, now: float) -> Backend | None:
+    def acquire(self, now: float) -> BackendStream | None:
         """Return a reusable connection or a new stream, or None if a connection must be made."""
 
     @abstractmethod
-    def take_of(self, opening: Opening, now: float, *, calm: bool = False) -> Backend | None:
+    def acquire_matching(
+        self, pool_key: PoolKey, now: float, *, avoid_race: bool = False
+    ) -> BackendStream | None:
         """
-        Return a reusable connection that was opened with `opening`, or None.
+        Return a reusable connection that was opened with `pool_key`, or None.
 
-        The HTTP/2 pool ignores `opening` and `calm`.
+        The HTTP/2 pool ignores `pool_key` and `avoid_race`.
 
         Args:
-            opening: The PROXY header and SNI name that the connection must have used.
+            pool_key: The PROXY header and SNI name that the connection must have used.
             now: Monotonic time, in seconds.
-            calm: Skip connections that the backend may be about to close (RFC 9112 9.3.1). Set for
+            avoid_race: Skip connections that the backend may be about to close (RFC 9112 9.3.1).
+                Set for
                 requests that cannot be retried.
         """
 
     @abstractmethod
-    def connect(self, exchange: RunningExchange, opening: Opening = ANY) -> Awaited | None:
+    def connect(
+        self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY
+    ) -> PendingConnect | None:
         """Start connecting for `exchange`. Return None if `CONNECTS_MAX` are already pending."""
 
     # Called by the upstream.
 
-    def close_idle(self) -> None:
+    def drain(self) -> None:
         """Close idle connections, and close busy ones as soon as they become idle."""
         self._closing = True
-        self.drop_idle()
+        self.close_idle_connections()
 
     @abstractmethod
-    def drop_idle(self) -> None:
+    def close_idle_connections(self) -> None:
         """Close all idle connections."""
 
     @abstractmethod
-    def drop_unused(self) -> None:
+    def close_unused_connections(self) -> None:
         """Close the idle connections that have not been used since the previous call."""
 
     # Called by pending connections.
 
-    def dial(
-        self, make: Callable[[], A], opening: Opening
+    def open_connection(
+        self, factory: Callable[[], A], pool_key: PoolKey
     ) -> asyncio.Task[tuple[asyncio.Transport, A]]:
-        """Start connecting. `make` creates the protocol, which sends a non-TLS PROXY header."""
+        """Start connecting. `factory` creates the protocol, which sends a non-TLS PROXY header."""
         loop, address = self._loop, self._address
         if address.startswith(HTTPS):
-            return loop.create_task(self._dial_securely(make, opening))
+            return loop.create_task(self._open_tls_connection(factory, pool_key))
         if address.startswith("unix:"):
-            return loop.create_task(loop.create_unix_connection(make, address[5:]))  # type: ignore[type-var]
+            return loop.create_task(loop.create_unix_connection(factory, address[5:]))  # type: ignore[type-var]
         host, _, port = address.rpartition(":")
         return loop.create_task(
-            loop.create_connection(make, host.strip("[]"), int(port))  # type: ignore[type-var]
+            loop.create_connection(factory, host.strip("[]"), int(port))  # type: ignore[type-var]
         )
 
-    def _dial_securely(
-        self, make: Callable[[], A], opening: Opening
+    def _open_tls_connection(
+        self, factory: Callable[[], A], pool_key: PoolKey
     ) -> Coroutine[None, None, tuple[asyncio.Transport, A]]:
         assert self._context is not None, "internal error: backend TLS is not set up"
         host, _, port = self._address.removeprefix(HTTPS).rpartition(":")
@@ -183,37 +196,41 @@ class Pool(ABC):
                 protocol, host.strip("[]"), int(port)
             )
 
-        name = opening.name or self._name
-        return tls.dial(connect, make, self._context, name, opening.proxy_header, self._session)
+        name = pool_key.server_name or self._server_name
+        return tls.connect_tls(
+            connect, factory, self._context, name, pool_key.proxy_header, self._session
+        )
 
-    def blame(self, error: BaseException) -> Failure:
+    def classify_error(self, error: BaseException) -> Failure:
         """Classify a connection error. Log TLS errors and local resource shortages."""
         if isinstance(error, tls.TlsError):
-            expected = "the name in the Host header" if self.by_host else self._name
-            self._warn(f"{self._address} (expected: {expected})", in_words(error))
+            expected = "the name in the Host header" if self.sni_from_host else self._server_name
+            self._warn(f"{self._address} (expected: {expected})", format_connect_error(error))
             return Failure.TLS
         ip = self._address.removeprefix(HTTPS).rpartition(":")[0].strip("[]")
-        if isinstance(error, OSError) and is_own_lack(error, ip):
+        if isinstance(error, OSError) and is_local_exhaustion(error, ip):
             self._warn(
-                self._address, f"cannot open a connection from this instance: {in_words(error)}"
+                self._address,
+                f"cannot open a connection from this instance: {format_connect_error(error)}",
             )
             return Failure.LIMITED
         return Failure.REFUSED
 
-    def _warn(self, whom: str, trouble: str) -> None:
+    def _warn(self, target: str, problem: str) -> None:
         now = monotonic()
-        # With `by_host`, the text includes names chosen by clients, which could flood the log.
-        new = trouble != self._last_warning and not self.by_host
+        # With `sni_from_host`, the text includes names chosen by clients, which could flood the
+        # log.
+        new = problem != self._last_warning and not self.sni_from_host
         if new or now >= self._next_warning_at:
-            self._last_warning, self._next_warning_at = trouble, now + WARN_AGAIN_S
-            log.warning("%s: %s", whom, trouble)
+            self._last_warning, self._next_warning_at = problem, now + WARN_INTERVAL_S
+            log.warning("%s: %s", target, problem)
 
-    def age(self) -> float:
+    def connection_lifetime(self) -> float:
         """Return the maximum lifetime of a new connection in seconds, with jitter."""
-        return AGE_S * (1 + AGE_JITTER * (2 * self._rng.random() - 1))
+        return LIFETIME_S * (1 + LIFETIME_JITTER * (2 * self._rng.random() - 1))
 
 
-def in_words(error: BaseException) -> str:
+def format_connect_error(error: BaseException) -> str:
     """Describe a connection error, for logs and error responses."""
     if isinstance(error, tls.TlsError):
         return f"TLS handshake with the backend failed: {error}"

@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Sequence
 
-from lb.balance import Balancer, make
+from lb.balance import Balancer, make_balancer
 from lb.proxy.backends.endpoint import LiveEndpoint
 
 
-class Preferable:
+class PreferredEndpointIndex:
     """The endpoints that a plugin may prefer. It is rebuilt when they or their weights change."""
 
     def __init__(self, endpoints: Sequence[LiveEndpoint], policy: str, rng: random.Random) -> None:
@@ -33,15 +33,15 @@ class Preferable:
 
         Returns None if there is none outside `skipped`. `key` is the request's hash key.
         """
-        found = self._by_name.get(name)
-        if found is None:
+        matches = self._by_name.get(name)
+        if matches is None:
             return None
-        if len(found) == 1:
-            return None if found[0] in skipped else found[0]
-        if not all(live.weight for live in found):  # Balancers take no endpoint of weight 0.
-            left = [live for live in found if live not in skipped]
-            return self._rng.choice(left) if left else None
+        if len(matches) == 1:
+            return None if matches[0] in skipped else matches[0]
+        if not all(live.weight for live in matches):  # Balancers take no endpoint of weight 0.
+            remaining = [live for live in matches if live not in skipped]
+            return self._rng.choice(remaining) if remaining else None
         balancer = self._balancers.get(name)
         if balancer is None:
-            balancer = self._balancers[name] = make(self._policy, found, self._rng)
+            balancer = self._balancers[name] = make_balancer(self._policy, matches, self._rng)
         return balancer.pick(skipped, key, now)

@@ -13,24 +13,24 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from lb.http.local_reply import Reply
-from lb.http.long_lived import brings_messages
+from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import BodyReader, Octets
+from lb.http1.framing import BodyReader, BytesLike
 from lb.http2 import grpc
 from lb.model import Buffer
-from lb.proxy.backends.connection import Backend
-from lb.proxy.bodies.buffer_store import Amount, BufferStore
-from lb.proxy.bodies.filters import ResponseStage
+from lb.proxy.backends.connection import BackendStream
+from lb.proxy.bodies.buffer_store import BufferStore, ByteCounts
+from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.clients.client import Client
 from lb.proxy.route_context import WRITE_HIGH
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 
-def buffered(
-    exchange: RunningExchange, body: RequestBody, head: RequestHead, limits: Buffer
+def maybe_buffer_request(
+    exchange: ExchangeInterface, body: RequestBody, head: RequestHead, limits: Buffer
 ) -> RequestBody:
     """
     Return a buffered replacement for `body`, or `body` itself if buffering does not apply.
@@ -38,33 +38,44 @@ def buffered(
     Complete bodies, upgrades and streaming gRPC calls are not buffered. Neither is a body with
     trailers, which has to stay chunked.
     """
-    passes = (
-        body.whole or exchange.upgrade or head.fields.trailer or grpc.converses(head.fields.block)
+    streams = (
+        body.complete
+        or exchange.upgrade
+        or head.fields.trailer
+        or grpc.may_be_streaming_rpc(head.fields.block)
     )
-    if not limits.request or passes:
+    if not limits.request or streams:
         return body
-    store = open_store(exchange, limits, limits.request, exchange.buffer_moved, kept=True)
-    held = BufferedBody(exchange, head, store)
-    held.add(body.begin(), whole=False)
-    body.forget()  # Return the early bytes to the worker's memory budget.
-    return held
+    store = create_buffer_store(
+        exchange, limits, limits.request, exchange.on_buffer_progress, replayable=True
+    )
+    buffered_body = BufferedBody(exchange, head, store)
+    buffered_body.add(body.initial_data(), end_stream=False)
+    body.discard()  # Return the early bytes to the worker's memory budget.
+    return buffered_body
 
 
-def open_store(
-    exchange: RunningExchange,
+def create_buffer_store(
+    exchange: ExchangeInterface,
     limits: Buffer,
     memory: int,
-    go_on: Callable[[], None],
+    on_progress: Callable[[], None],
     *,
-    kept: bool,
+    replayable: bool,
 ) -> BufferStore:
-    """Return a store for one body. `go_on` is called whenever a disk operation completes."""
+    """Return a store for one body. `on_progress` is called whenever a disk operation completes."""
 
-    def lost() -> None:
+    def on_read_error() -> None:
         detail = "cannot read the buffered data (upstream.buffer) back from disk"
         exchange.end_early(Reply(500, "our_error", detail))
 
-    return BufferStore(exchange.worker.buffers, Amount(memory, limits.disk), go_on, lost, kept=kept)
+    return BufferStore(
+        exchange.worker.buffers,
+        ByteCounts(memory, limits.disk),
+        on_progress,
+        on_read_error,
+        replayable=replayable,
+    )
 
 
 class BufferedBody(RequestBody):
@@ -72,76 +83,76 @@ class BufferedBody(RequestBody):
 
     __slots__ = ("_exchange", "_store")
 
-    until_whole = True
+    collect_all = True
 
-    def __init__(self, exchange: RunningExchange, head: RequestHead, store: BufferStore) -> None:
+    def __init__(self, exchange: ExchangeInterface, head: RequestHead, store: BufferStore) -> None:
         super().__init__(head.fields, exchange.worker)
-        self.gathering = True
+        self.collecting = True
         self._exchange = exchange
         self._store = store
 
-    def add(self, payload: Octets, *, whole: bool) -> None:
-        """Append body bytes. `whole` means that the body is now complete."""
-        self.whole = whole
+    def add(self, payload: BytesLike, *, end_stream: bool) -> None:
+        """Append body bytes. `end_stream` means that the body is now complete."""
+        self.complete = end_stream
         self.size += len(payload)
         if payload:
             self._store.add(bytes(payload))
-        if not whole and not self._store.has_room:
-            self._exchange.hold_request()
+        if not end_stream and not self._store.can_accept:
+            self._exchange.pause_request()
 
-    def is_gathered(self, started: float) -> bool:
+    def is_collected(self, started: float) -> bool:
         """Whether the body is complete or the buffer is full."""
-        return self.whole or self._store.full
+        return self.complete or self._store.is_full
 
     @property
-    def stays(self) -> bool:
+    def stays_replayable(self) -> bool:
         """Whether the bytes received so far can be replayed after being sent to a backend."""
         return self.replayable
 
-    def begin(self) -> bytes:
-        """Return the bytes to send with the headers. `go_on` sends the rest."""
+    def initial_data(self) -> bytes:
+        """Return the bytes to send with the headers. `flush_to` sends the rest."""
         store = self._store
-        if store.kept:
+        if store.replayable:
             store.rewind()
-        if not self.whole:
-            store.forget()  # The rest is streamed, so the body cannot be replayed.
+        if not self.complete:
+            store.discard_consumed()  # The rest is streamed, so the body cannot be replayed.
         pieces, size = [], 0
-        while size < WRITE_HIGH and (data := store.take()):
+        while size < WRITE_HIGH and (data := store.read_next()):
             pieces.append(data)
             size += len(data)
-        self.replayable = store.kept
-        self.last = self.whole and not store.left
+        self.replayable = store.replayable
+        self.is_last_chunk = self.complete and not store.remaining
         return b"".join(pieces)
 
-    def forget(self) -> None:
-        self._store.forget()
+    def discard(self) -> None:
+        self._store.discard_consumed()
 
     def close(self) -> None:
         self._store.close()
 
-    def send_on(self, payload: Octets, backend: Backend) -> None:
+    def forward(self, payload: BytesLike, backend: BackendStream) -> None:
         """Send newly added bytes to the backend, after those that are already buffered."""
-        self._exchange.release_request()  # This calls `go_on`. `add` may have paused the client.
-        if self.whole and not self.last and not self._store.left:
-            self.last = True
-            backend.send(b"", self)  # The end of the body arrived without data.
+        self._exchange.resume_request()  # This calls `flush_to`. `add` may have paused the client.
+        if self.complete and not self.is_last_chunk and not self._store.remaining:
+            self.is_last_chunk = True
+            backend.send_body(b"", self)  # The end of the body arrived without data.
 
-    def go_on(self, backend: Backend) -> bool:
+    def flush_to(self, backend: BackendStream) -> bool:
         """Send buffered bytes to the backend. Return whether it has taken all and can take more."""
         store = self._store
-        while not backend.clogged and (data := store.take()):
-            self.replayable = store.kept
-            self.last = self.whole and not store.left
-            backend.send(data, self)
-        return not store.left and not backend.clogged
+        while not backend.write_paused and (data := store.read_next()):
+            self.replayable = store.replayable
+            self.is_last_chunk = self.complete and not store.remaining
+            backend.send_body(data, self)
+        return not store.remaining and not backend.write_paused
 
 
-class BufferedResponse(ResponseStage):
+class BufferedResponse(ResponseFilter):
     """A response stage that buffers what the client cannot accept yet, to free the backend."""
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
 
-    def __init__(self, exchange: RunningExchange, client: Client, limits: Buffer) -> None:
+    def __init__(self, exchange: ExchangeInterface, client: Client, limits: Buffer) -> None:
         self._exchange = exchange
         self._client = client
         self._limits = limits
@@ -150,33 +161,35 @@ class BufferedResponse(ResponseStage):
         self._paused = True  # A plugin that waited may have left the backend paused.
 
     def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
         """Forward the headers, and start buffering unless the response has to be streamed."""
         exchange, limits = self._exchange, self._limits
-        if body is not None and exchange.is_whole and not brings_messages(head):
-            self._store = open_store(exchange, limits, limits.response, self._go_on, kept=False)
+        if body is not None and exchange.request_complete and not is_event_stream(head):
+            self._store = create_buffer_store(
+                exchange, limits, limits.response, self._flush_to_client, replayable=False
+            )
         else:
-            exchange.leave(self)
-        self.after.send_head(head, body, payload, now)
+            exchange.remove_filter(self)
+        self.next_filter.send_head(head, body, payload, now)
 
-    def send_data(self, payload: Octets) -> None:
+    def send_data(self, payload: BytesLike) -> None:
         store = self._store
         assert store is not None, "internal error: the response buffer is detached"
-        if not store.left and not self._client.clogged:
-            self.after.send_data(payload)
+        if not store.remaining and not self._client.write_paused:
+            self.next_filter.send_data(payload)
             return
         store.add(bytes(payload))
-        if not store.has_room:
+        if not store.can_accept:
             self._paused = True
-            if not any(each.pause() for each in self._before()):
+            if not any(each.pause() for each in self._preceding_filters()):
                 self._exchange.pause_backend()
 
     def send_end(self, now: float) -> None:
-        if self._store is not None and self._store.left:
+        if self._store is not None and self._store.remaining:
             self._ended = True
         else:
-            self.after.send_end(now)
+            self.next_filter.send_end(now)
 
     def pause(self) -> bool:
         return self._store is not None
@@ -184,27 +197,27 @@ class BufferedResponse(ResponseStage):
     def resume(self) -> bool:
         if self._store is None:
             return False
-        self._go_on()
+        self._flush_to_client()
         return True
 
-    def _go_on(self) -> None:
+    def _flush_to_client(self) -> None:
         """Send what the client accepts, and resume the backend if the buffer has space again."""
         store, client = self._store, self._client
         assert store is not None, "internal error: the response buffer has no storage"
-        while not client.clogged and (data := store.take()):
-            self.after.send_data(data)
-        if self._ended and not store.left:
+        while not client.write_paused and (data := store.read_next()):
+            self.next_filter.send_data(data)
+        if self._ended and not store.remaining:
             self._ended = False
-            self.after.send_end(monotonic())
-        elif self._paused and (store.has_room or not (store.left or client.clogged)):
+            self.next_filter.send_end(monotonic())
+        elif self._paused and (store.can_accept or not (store.remaining or client.write_paused)):
             self._paused = False
-            if not any(each.resume() for each in self._before()):
+            if not any(each.resume() for each in self._preceding_filters()):
                 self._exchange.resume_backend()
 
-    def _before(self) -> list[ResponseStage]:
+    def _preceding_filters(self) -> list[ResponseFilter]:
         """Return the stages between this one and the backend, nearest first."""
-        stages = self._exchange.stages
-        return [*reversed(stages[: stages.index(self)])]
+        filters = self._exchange.filters
+        return [*reversed(filters[: filters.index(self)])]
 
     def close(self) -> None:
         if self._store is not None:

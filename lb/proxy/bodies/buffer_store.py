@@ -26,13 +26,13 @@ log = logging.getLogger(__name__)
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
 DISK_BYTES_MAX: Final = 4 * 1024**3
 FILES_MAX: Final = 64  # per worker; each file queues at most one job, plus its close
-BEHIND_BYTES_MAX: Final = 1024**2  # bytes per message that are waiting to be written to disk
+PENDING_WRITE_MAX: Final = 1024**2  # bytes per message that are waiting to be written to disk
 READ_BYTES: Final = 256 * 1024  # size of one disk read
-SPARED_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs
-FOLDER: Final = "/var/tmp"  # used if $TMPDIR is unset; /tmp may be in memory
+DISK_RESERVE_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs
+TEMP_DIRECTORY: Final = "/var/tmp"  # used if $TMPDIR is unset; /tmp may be in memory
 
 
-class Medium(Enum):
+class StorageTier(Enum):
     """Where the next bytes are stored."""
 
     MEMORY = "memory"
@@ -41,31 +41,36 @@ class Medium(Enum):
 
 
 @dataclass(slots=True)
-class Amount:
+class ByteCounts:
     """Byte counts for memory and disk, either used or allowed."""
 
     memory: int
     disk: int
 
 
-def place_of_next(
-    held: Amount, allowed: Amount, all_held: Amount, all_allowed: Amount, *, on_disk: bool
-) -> Medium:
+def choose_storage_tier(
+    used: ByteCounts,
+    limits: ByteCounts,
+    total_used: ByteCounts,
+    total_limits: ByteCounts,
+    *,
+    on_disk: bool,
+) -> StorageTier:
     """
     Decide where to store a message's next bytes.
 
-    `held` and `allowed` are the message's usage and limits; `all_held` and `all_allowed` are the
+    `used` and `limits` are the message's usage and limits; `total_used` and `total_limits` are the
     worker's. `on_disk` means that earlier bytes are on disk, so these must follow them there to
     preserve the order.
     """
-    if not on_disk and held.memory < allowed.memory and all_held.memory < all_allowed.memory:
-        return Medium.MEMORY
-    if held.disk < allowed.disk and all_held.disk < all_allowed.disk:
-        return Medium.DISK
-    return Medium.NOWHERE
+    if not on_disk and used.memory < limits.memory and total_used.memory < total_limits.memory:
+        return StorageTier.MEMORY
+    if used.disk < limits.disk and total_used.disk < total_limits.disk:
+        return StorageTier.DISK
+    return StorageTier.NOWHERE
 
 
-class _File:
+class _TempFile:
     """An unlinked temporary file. All methods run in the disk thread."""
 
     def __init__(self) -> None:
@@ -74,11 +79,11 @@ class _File:
 
     def write(self, data: bytes, offset: int) -> bytes:
         if self._file is None:
-            folder = os.environ.get("TMPDIR", FOLDER)
-            self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
+            directory = os.environ.get("TMPDIR", TEMP_DIRECTORY)
+            self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115
             self._fd = self._file.fileno()
         disk = os.fstatvfs(self._fd)
-        if disk.f_bavail * disk.f_frsize < SPARED_BYTES:
+        if disk.f_bavail * disk.f_frsize < DISK_RESERVE_BYTES:
             raise OSError(errno.ENOSPC, "the disk is nearly full")
         view = memoryview(data)
         while view:
@@ -98,21 +103,21 @@ class _File:
         return b""
 
 
-class BufferSpace:
+class BufferBudget:
     """One worker's buffering budget, and the thread that does its disk I/O."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, workers: int) -> None:
-        self.allowed = Amount(MEMORY_BYTES_MAX // workers, DISK_BYTES_MAX // workers)
-        self.held = Amount(0, 0)
+        self.limits = ByteCounts(MEMORY_BYTES_MAX // workers, DISK_BYTES_MAX // workers)
+        self.used = ByteCounts(0, 0)
         self.files = 0
         self._thread = DiskThreads(loop, "buffers", 1)  # FILES_MAX bounds its queue.
-        self.do, self.close = self._thread.do, self._thread.close
-        self._told = False
+        self.submit, self.close = self._thread.submit, self._thread.close
+        self._warned = False
 
-    def failed(self, error: OSError) -> None:
+    def log_disk_error(self, error: OSError) -> None:
         """Log the first disk failure."""
-        if not self._told:
-            self._told = True
+        if not self._warned:
+            self._warned = True
             log.warning(
                 "upstream.buffer: cannot buffer to disk (%s), so data for slow clients is "
                 "buffered in memory only; free disk space, or set TMPDIR to another directory",
@@ -126,142 +131,159 @@ class BufferStore:
 
     `wake` is called when a disk operation completes, and `lost` when a disk read fails.
 
-    The bytes are in this order: `_taken` and `_pieces` in memory, the file from offset `_read`, and
-    `_behind`, which waits to be written. While `kept` is set, consumed bytes are retained so that
-    `rewind` can replay them.
+    The bytes are in this order: `_consumed` and `_pieces` in memory, the file from offset
+    `_read_offset`, and `_unwritten`, which waits to be written. While `replayable` is set, consumed
+    bytes are retained so that `rewind` can replay them.
     """
 
     __slots__ = (
-        "_allowed", "_behind", "_behind_size", "_busy", "_file", "_held", "_loaded", "_lost",
-        "_pieces", "_read", "_space", "_taken", "_wake", "_wanted", "_written", "kept", "left",
+        "_budget",
+        "_busy",
+        "_consumed",
+        "_file",
+        "_limits",
+        "_loaded",
+        "_on_progress",
+        "_on_read_error",
+        "_pieces",
+        "_read_offset",
+        "_read_wanted",
+        "_unwritten",
+        "_unwritten_size",
+        "_used",
+        "_write_offset",
+        "remaining",
+        "replayable",
         "total",
     )  # fmt: skip
 
     def __init__(
         self,
-        space: BufferSpace,
-        allowed: Amount,
-        wake: Callable[[], None],
-        lost: Callable[[], None],
+        budget: BufferBudget,
+        limits: ByteCounts,
+        on_progress: Callable[[], None],
+        on_read_error: Callable[[], None],
         *,
-        kept: bool,
+        replayable: bool,
     ) -> None:
-        self._space = space
-        self._allowed = allowed
-        self._held = Amount(0, 0)
-        self._wake = wake
-        self._lost = lost
+        self._budget = budget
+        self._limits = limits
+        self._used = ByteCounts(0, 0)
+        self._on_progress = on_progress
+        self._on_read_error = on_read_error
         self._pieces: deque[bytes] = deque()
-        self._taken: list[bytes] = []
-        self._behind: list[bytes] = []
-        self._behind_size = 0
+        self._consumed: list[bytes] = []
+        self._unwritten: list[bytes] = []
+        self._unwritten_size = 0
         self._loaded = b""  # read from the file, but not yet consumed
-        self._file: _File | None = None
-        self._read = self._written = 0
+        self._file: _TempFile | None = None
+        self._read_offset = self._write_offset = 0
         self._busy = False  # A disk job is in progress.
-        self._wanted = False  # The consumer is waiting for a disk read.
-        self.kept = kept
-        self.left = 0  # bytes not yet consumed
+        self._read_wanted = False  # The consumer is waiting for a disk read.
+        self.replayable = replayable
+        self.remaining = 0  # bytes not yet consumed
         self.total = 0
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether neither memory nor disk can take more."""
-        space, allowed = self._space, self._allowed
-        if self._file is None and space.files >= FILES_MAX:
-            allowed = Amount(allowed.memory, 0)
-        place = place_of_next(
-            self._held, allowed, space.held, space.allowed, on_disk=self._file is not None
+        budget, limits = self._budget, self._limits
+        if self._file is None and budget.files >= FILES_MAX:
+            limits = ByteCounts(limits.memory, 0)
+        tier = choose_storage_tier(
+            self._used, limits, budget.used, budget.limits, on_disk=self._file is not None
         )
-        return place is Medium.NOWHERE
+        return tier is StorageTier.NOWHERE
 
     @property
-    def has_room(self) -> bool:
+    def can_accept(self) -> bool:
         """Whether the sender may continue: the store is not full, and the disk is keeping up."""
-        return self._behind_size < BEHIND_BYTES_MAX and not self.full
+        return self._unwritten_size < PENDING_WRITE_MAX and not self.is_full
 
     def add(self, data: bytes) -> None:
         """Append bytes, even if the store is full: they were read before the sender was paused."""
         size = len(data)
-        self.left += size
+        self.remaining += size
         self.total += size
-        self._count(size, 0)
+        self._adjust_usage(size, 0)
         if self._file is None:
-            space, allowed = self._space, self._allowed
-            place = place_of_next(self._held, allowed, space.held, space.allowed, on_disk=False)
-            if place is not Medium.DISK or space.files >= FILES_MAX:
+            budget, limits = self._budget, self._limits
+            tier = choose_storage_tier(
+                self._used, limits, budget.used, budget.limits, on_disk=False
+            )
+            if tier is not StorageTier.DISK or budget.files >= FILES_MAX:
                 self._pieces.append(data)
                 return
-            self._file = _File()
-            space.files += 1
-        self._count(0, size)
-        self._behind.append(data)
-        self._behind_size += size
-        self._work()
+            self._file = _TempFile()
+            budget.files += 1
+        self._adjust_usage(0, size)
+        self._unwritten.append(data)
+        self._unwritten_size += size
+        self._submit_disk_job()
 
-    def take(self) -> bytes:
+    def read_next(self) -> bytes:
         """Return the next bytes, or b"" if there are none or the disk has yet to deliver them."""
         piece = b""
         if not self._pieces and not self._loaded and self._file is not None:
-            self._turn_to_file()
+            self._continue_from_file()
         if self._pieces:
             piece = self._pieces.popleft()
-            if self.kept:
-                self._taken.append(piece)
+            if self.replayable:
+                self._consumed.append(piece)
             else:
-                self._count(-len(piece), 0)
+                self._adjust_usage(-len(piece), 0)
         elif self._loaded:
             piece, self._loaded = self._loaded, b""
-            self._count(-len(piece), 0)
-        self.left -= len(piece)
+            self._adjust_usage(-len(piece), 0)
+        self.remaining -= len(piece)
         return piece
 
     def rewind(self) -> None:
-        """Restart from the first byte. This is valid only while `kept` is set."""
-        self._pieces.extendleft(reversed(self._taken))
-        self._taken.clear()
-        self._count(-len(self._loaded), 0)
+        """Restart from the first byte. This is valid only while `replayable` is set."""
+        self._pieces.extendleft(reversed(self._consumed))
+        self._consumed.clear()
+        self._adjust_usage(-len(self._loaded), 0)
         self._loaded = b""
-        self._read = 0
-        self._wanted = False
-        self.left = self.total
+        self._read_offset = 0
+        self._read_wanted = False
+        self.remaining = self.total
 
-    def forget(self) -> None:
+    def discard_consumed(self) -> None:
         """Release the consumed bytes, which rules out `rewind`."""
-        self.kept = False
-        self._count(-sum(map(len, self._taken)), 0)
-        self._taken.clear()
+        self.replayable = False
+        self._adjust_usage(-sum(map(len, self._consumed)), 0)
+        self._consumed.clear()
 
     def close(self) -> None:
         """Release all storage and stop calling the callbacks."""
-        del self._wake, self._lost  # Break the reference cycle.
-        self.left = 0
+        del self._on_progress, self._on_read_error  # Break the reference cycle.
+        self.remaining = 0
         self._pieces.clear()
-        self._taken.clear()
-        self._behind.clear()
+        self._consumed.clear()
+        self._unwritten.clear()
         self._loaded = b""
-        self._count(-self._held.memory, 0)
+        self._adjust_usage(-self._used.memory, 0)
         self._drop_file()
 
-    def _count(self, memory: int, disk: int) -> None:
-        for amount in (self._held, self._space.held):
+    def _adjust_usage(self, memory: int, disk: int) -> None:
+        for amount in (self._used, self._budget.used):
             amount.memory += memory
             amount.disk += disk
 
-    def _turn_to_file(self) -> None:
+    def _continue_from_file(self) -> None:
         """Continue with the file's content, or with the bytes that could not be written to it."""
-        if self._read < self._written:
-            self._wanted = True
-            self._work()
+        if self._read_offset < self._write_offset:
+            self._read_wanted = True
+            self._submit_disk_job()
         elif self._busy:
-            self._wanted = True  # A write is in progress.
-        elif self._behind:  # Writing to disk has failed.
-            self.forget()
-            self._pieces.extend(self._behind)
-            self._behind.clear()
-            self._behind_size = 0
+            self._read_wanted = True  # A write is in progress.
+        elif self._unwritten:  # Writing to disk has failed.
+            self.discard_consumed()
+            self._pieces.extend(self._unwritten)
+            self._unwritten.clear()
+            self._unwritten_size = 0
             self._drop_file()
-        elif not self.kept:
+        elif not self.replayable:
             self._drop_file()
 
     def _drop_file(self) -> None:
@@ -269,64 +291,71 @@ class BufferStore:
         file, self._file = self._file, None
         if file is None:
             return
-        size, self._held.disk = self._held.disk, 0
-        self._read = self._written = 0
-        self._wanted = False
-        space = self._space
+        size, self._used.disk = self._used.disk, 0
+        self._read_offset = self._write_offset = 0
+        self._read_wanted = False
+        budget = self._budget
 
         def closed(_: bytes | OSError) -> None:
-            space.held.disk -= size
-            space.files -= 1
+            budget.used.disk -= size
+            budget.files -= 1
 
-        space.do(file.close, closed)
+        budget.submit(file.close, closed)
 
-    def _work(self) -> None:
+    def _submit_disk_job(self) -> None:
         """Submit the next disk job, unless one is in progress. Reads take priority over writes."""
         file = self._file
         if self._busy or file is None:
             return
-        if self._wanted and self._read < self._written:
-            offset, size = self._read, min(READ_BYTES, self._written - self._read)
-            self._busy = True
-            self._space.do(
-                lambda: file.read(size, offset), lambda got: self._loads(file, got, offset)
+        if self._read_wanted and self._read_offset < self._write_offset:
+            offset, size = (
+                self._read_offset,
+                min(READ_BYTES, self._write_offset - self._read_offset),
             )
-        elif self._behind and self._allowed.disk:
-            data = b"".join(self._behind)
-            offset = self._written
-            self._behind.clear()
             self._busy = True
-            self._space.do(
-                lambda: file.write(data, offset), lambda got: self._wrote(file, got, data)
+            self._budget.submit(
+                lambda: file.read(size, offset),
+                lambda result: self._on_read_done(file, result, offset),
+            )
+        elif self._unwritten and self._limits.disk:
+            data = b"".join(self._unwritten)
+            offset = self._write_offset
+            self._unwritten.clear()
+            self._busy = True
+            self._budget.submit(
+                lambda: file.write(data, offset),
+                lambda result: self._on_write_done(file, result, data),
             )
 
-    def _loads(self, file: _File, got: bytes | OSError, offset: int) -> None:
+    def _on_read_done(self, file: _TempFile, result: bytes | OSError, offset: int) -> None:
         if file is not self._file:
             return  # The file has been closed.
         self._busy = False
-        if isinstance(got, OSError):
-            self._space.failed(got)
-            self._lost()
+        if isinstance(result, OSError):
+            self._budget.log_disk_error(result)
+            self._on_read_error()
             return
-        if self._wanted and offset == self._read:  # Otherwise `rewind` was called meanwhile.
-            self._wanted = False
-            self._loaded = got
-            self._read += len(got)
-            self._count(len(got), 0)
-        self._work()
-        self._wake()
+        if (
+            self._read_wanted and offset == self._read_offset
+        ):  # Otherwise `rewind` was called meanwhile.
+            self._read_wanted = False
+            self._loaded = result
+            self._read_offset += len(result)
+            self._adjust_usage(len(result), 0)
+        self._submit_disk_job()
+        self._on_progress()
 
-    def _wrote(self, file: _File, got: bytes | OSError, data: bytes) -> None:
+    def _on_write_done(self, file: _TempFile, result: bytes | OSError, data: bytes) -> None:
         if file is not self._file:
             return
         self._busy = False
-        if isinstance(got, OSError):
-            self._space.failed(got)
-            self._allowed.disk = 0  # Keep the data in memory, and stop using the disk.
-            self._behind.insert(0, data)
+        if isinstance(result, OSError):
+            self._budget.log_disk_error(result)
+            self._limits.disk = 0  # Keep the data in memory, and stop using the disk.
+            self._unwritten.insert(0, data)
         else:
-            self._written += len(data)
-            self._behind_size -= len(data)
-            self._count(-len(data), 0)
-        self._work()
-        self._wake()
+            self._write_offset += len(data)
+            self._unwritten_size -= len(data)
+            self._adjust_usage(-len(data), 0)
+        self._submit_disk_job()
+        self._on_progress()

@@ -2,11 +2,11 @@
 The response pipeline: a chain of stages between backend and client, which is usually empty.
 
 The order is cache, plugins, response buffering. A tunnel is the only stage in its chain. Backend
-events go to the first stage. Each stage passes them to the one `after` it, possibly modified or
-delayed, and the last passes them to the exchange, which sends them to the client.
+events go to the first stage. Each stage passes them to the one `next_filter` it, possibly modified
+or delayed, and the last passes them to the exchange, which sends them to the client.
 
 The chain is the only record of what needs to inspect a body. If it is empty, the body can be
-spliced, so a stage that is finished removes itself with `RunningExchange.leave`.
+spliced, so a stage that is finished removes itself with `ExchangeInterface.remove_filter`.
 """
 
 from __future__ import annotations
@@ -16,54 +16,54 @@ from typing import TYPE_CHECKING
 from lb.balance.retry import Failure
 from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
-from lb.http1.framing import BodyReader, Octets
+from lb.http1.framing import BodyReader, BytesLike
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 
-class ResponseStage:
+class ResponseFilter:
     """The base class for stages. By default it passes everything on unchanged."""
 
-    __slots__ = ("after",)
+    __slots__ = ("next_filter",)
 
-    after: (
-        ResponseStage | RunningExchange
-    )  # the next stage towards the client, set by `RunningExchange.arrange`
+    next_filter: (
+        ResponseFilter | ExchangeInterface
+    )  # the next stage towards the client, set by `ExchangeInterface.set_filters`
 
     # Events from the backend.
 
     def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
         """Handle the final response's headers and the body bytes that arrived with them."""
-        self.after.send_head(head, body, payload, now)
+        self.next_filter.send_head(head, body, payload, now)
 
-    def send_data(self, payload: Octets) -> None:
+    def send_data(self, payload: BytesLike) -> None:
         """Handle more of the body."""
-        self.after.send_data(payload)
+        self.next_filter.send_data(payload)
 
     def send_end(self, now: float) -> None:
         """Handle the end of the body. The backend has already been released."""
-        self.after.send_end(now)
+        self.next_filter.send_end(now)
 
     def send_reply(self, reply: Reply) -> None:
         """Handle a response that the proxy generated in place of the backend's."""
-        self.after.send_reply(reply)
+        self.next_filter.send_reply(reply)
 
-    def fail_try(self, failure: Failure, detail: str) -> None:
+    def fail_attempt(self, failure: Failure, detail: str) -> None:
         """Handle a failed attempt. A retry may follow if no headers have been passed on."""
-        self.after.fail_try(failure, detail)
+        self.next_filter.fail_attempt(failure, detail)
 
     # Events from the client. Its data goes first to the exchange's `inlet`, if there is one.
 
-    def request_data(self, payload: bytes, *, whole: bool) -> None:
+    def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
         """Handle request body bytes or tunnel data."""
 
-    def client_ended(self) -> None:
+    def on_tunnel_client_eof(self) -> None:
         """Handle the client's half-close of a tunnel."""
 
-    def say_goodbye(self) -> None:
+    def send_websocket_close(self) -> None:
         """Notify the backend that a tunnel is being closed."""
 
     # Backpressure from the client. The last stage is called first.
@@ -72,7 +72,7 @@ class ResponseStage:
         """Handle a slow client. Return True if this stage buffers the data that keeps arriving."""
         return False
 
-    def fetch_paused(self) -> None:
+    def on_fetch_paused(self) -> None:
         """Handle a pause before the final response, because the client does not read 1xx ones."""
 
     def resume(self) -> bool:

@@ -14,9 +14,9 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from lb.proxy.bodies.splice_upload import FLAGS, PIPE_BYTES, close_all, descriptor_of, make_pipe
+from lb.proxy.bodies.splice_upload import FLAGS, PIPE_BYTES, close_fds, make_pipe, socket_fd
 
-SPLICED_MIN: Final = PIPE_BYTES  # minimum number of body bytes remaining
+DOWNLOAD_SPLICE_MIN: Final = PIPE_BYTES  # minimum number of body bytes remaining
 SPLICES_MAX: Final = 64  # per process, at four file descriptors each; other bodies are copied
 ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
 
@@ -30,93 +30,109 @@ class Splice:
     fails, or with an EOFError if the backend closes early.
     """
 
-    __slots__ = ("_client", "_ended", "_from", "_held", "_in", "_left", "_loop", "_moved", "_out",
-                 "_to", "_waits", "_yields")  # fmt: skip
+    __slots__ = (
+        "_blocked",
+        "_client",
+        "_in_pipe",
+        "_loop",
+        "_on_end",
+        "_on_progress",
+        "_pipe_in",
+        "_pipe_out",
+        "_remaining",
+        "_sink_fd",
+        "_source_fd",
+        "_yielding",
+    )  # fmt: skip
 
-    running = 0  # active splices in this process
+    active_count = 0  # active splices in this process
 
     def __init__(
         self,
         backend: asyncio.Transport,
         client: asyncio.Transport,
-        left: int,
-        moved: Callable[[int], None],
-        ended: Callable[[Exception | None], None],
+        remaining: int,
+        on_progress: Callable[[int], None],
+        on_end: Callable[[Exception | None], None],
     ) -> None:
-        """Start splicing `left` bytes. Raise OSError if no pipe or descriptor is available."""
+        """Start splicing `remaining` bytes. Raise OSError if no pipe or descriptor is available."""
         self._loop = asyncio.get_running_loop()
         self._client = client
-        self._left = left  # bytes not yet read from the backend's socket
-        self._held = 0  # bytes in the pipe
-        self._moved, self._ended = moved, ended
-        self._waits = False  # waiting for the client's socket to become writable
-        self._yields = False  # yielding until the next event loop iteration
+        self._remaining = remaining  # bytes not yet read from the backend's socket
+        self._in_pipe = 0  # bytes in the pipe
+        self._on_progress, self._on_end = on_progress, on_end
+        self._blocked = False  # waiting for the client's socket to become writable
+        self._yielding = False  # yielding until the next event loop iteration
         fds = [*make_pipe()]
         try:
             # uvloop refuses to watch a descriptor that a transport owns, so watch duplicates.
-            fds.extend(os.dup(descriptor_of(each)) for each in (backend, client))
+            fds.extend(os.dup(socket_fd(each)) for each in (backend, client))
         except OSError:
-            close_all(fds)
+            close_fds(fds)
             raise
-        self._out, self._in, self._from, self._to = fds
-        Splice.running += 1
-        self._loop.add_reader(self._from, self._pull)
+        self._pipe_out, self._pipe_in, self._source_fd, self._sink_fd = fds
+        Splice.active_count += 1
+        self._loop.add_reader(self._source_fd, self._fill_pipe)
 
     def close(self) -> None:
         """Stop splicing, and discard the content of the pipe."""
-        if self._from < 0:
+        if self._source_fd < 0:
             return
-        Splice.running -= 1
-        self._loop.remove_reader(self._from)
-        self._loop.remove_writer(self._to)
-        close_all((self._out, self._in, self._from, self._to))
-        self._from = -1
+        Splice.active_count -= 1
+        self._loop.remove_reader(self._source_fd)
+        self._loop.remove_writer(self._sink_fd)
+        close_fds((self._pipe_out, self._pipe_in, self._source_fd, self._sink_fd))
+        self._source_fd = -1
 
-    def _pull(self) -> None:
+    def _fill_pipe(self) -> None:
         """
         Splice from the backend into the pipe, and on to the client.
 
         This continues until the socket is drained, because the event loop stops watching a
         descriptor after an error on it.
         """
-        if self._yields:
+        if self._yielding:
             return
         for _ in range(ROUNDS_MAX):
-            if self._from < 0 or self._waits:
+            if self._source_fd < 0 or self._blocked:
                 return
             try:
-                taken = os.splice(self._from, self._in, min(self._left, PIPE_BYTES), flags=FLAGS)
+                size = os.splice(
+                    self._source_fd, self._pipe_in, min(self._remaining, PIPE_BYTES), flags=FLAGS
+                )
             except BlockingIOError:
                 return
             except OSError as error:
-                self._ended(error)
+                self._on_end(error)
                 return
-            if not taken:
-                self._ended(EOFError())
+            if not size:
+                self._on_end(EOFError())
                 return
-            self._left -= taken
-            self._held += taken
-            self._moved(taken)
-            self._push()
-        self._yields = True
-        self._loop.call_soon(self._go_on)
+            self._remaining -= size
+            self._in_pipe += size
+            self._on_progress(size)
+            self._drain_pipe()
+        self._yielding = True
+        self._loop.call_soon(self._resume)
 
-    def _go_on(self) -> None:
-        self._yields = False
-        self._pull()
+    def _resume(self) -> None:
+        self._yielding = False
+        self._fill_pipe()
 
-    def _push(self) -> None:
+    def _drain_pipe(self) -> None:
         """Splice from the pipe to the client, as much as its socket accepts."""
-        before = self._held
+        before = self._in_pipe
         try:
-            while self._held:
-                self._held -= os.splice(self._out, self._to, self._held, flags=FLAGS)
+            while self._in_pipe:
+                self._in_pipe -= os.splice(
+                    self._pipe_out, self._sink_fd, self._in_pipe, flags=FLAGS
+                )
         except BlockingIOError:
-            if not self._waits:
-                self._waits = True
-                self._loop.remove_reader(self._from)
-                self._loop.add_writer(self._to, self._push)
-            elif self._held == before:
+            if not self._blocked:
+                self._blocked = True
+                self._loop.remove_reader(self._source_fd)
+                self._loop.add_writer(self._sink_fd, self._drain_pipe)
+            elif self._in_pipe == before:
                 return
             # Repeated on progress, to restart the timeout.
             self._client.get_protocol().pause_writing()
@@ -125,11 +141,11 @@ class Splice:
             self.close()
             self._client.abort()  # Its protocol ends the exchange.
             return
-        if self._waits:
-            self._waits = False
-            self._loop.remove_writer(self._to)
-            if self._left:
-                self._loop.add_reader(self._from, self._pull)
+        if self._blocked:
+            self._blocked = False
+            self._loop.remove_writer(self._sink_fd)
+            if self._remaining:
+                self._loop.add_reader(self._source_fd, self._fill_pipe)
             self._client.get_protocol().resume_writing()
-        if not self._left and self._from >= 0:
-            self._ended(None)
+        if not self._remaining and self._source_fd >= 0:
+            self._on_end(None)

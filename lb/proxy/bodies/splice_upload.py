@@ -17,16 +17,18 @@ from collections.abc import Iterable
 from fcntl import F_SETPIPE_SZ, fcntl
 from typing import Final
 
-PASSED_MIN: Final = 32 * 1024  # with fewer body bytes remaining, copying is faster
+UPLOAD_SPLICE_MIN: Final = 32 * 1024  # with fewer body bytes remaining, copying is faster
 PIPE_BYTES: Final = 512 * 1024  # pipe capacity
 FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 
-_idle: Final[list[tuple[int, int]]] = []  # the reusable empty pipe, while it is not in use
+_spare_pipes: Final[list[tuple[int, int]]] = []  # the reusable empty pipe, while it is not in use
 
 
-def pass_on(source: asyncio.Transport, sink: asyncio.Transport, most: int) -> tuple[int, bytes]:
+def splice_available(
+    source: asyncio.Transport, sink: asyncio.Transport, max_bytes: int
+) -> tuple[int, bytes]:
     """
-    Splice up to `most` bytes from `source` to `sink`.
+    Splice up to `max_bytes` bytes from `source` to `sink`.
 
     Returns:
         The number of bytes read from `source`, and the bytes that `sink` did not accept. EOF counts
@@ -35,30 +37,30 @@ def pass_on(source: asyncio.Transport, sink: asyncio.Transport, most: int) -> tu
     Raises:
         OSError: No pipe is available, or `source` cannot be spliced.
     """
-    out, into = pipe = _idle.pop() if _idle else make_pipe()
-    held = 0
+    read_fd, write_fd = pipe = _spare_pipes.pop() if _spare_pipes else make_pipe()
+    in_pipe = 0
     try:
         try:
-            held = taken = os.splice(descriptor_of(source), into, most, flags=FLAGS)
+            in_pipe = size = os.splice(socket_fd(source), write_fd, max_bytes, flags=FLAGS)
         except BlockingIOError:
             return 0, b""
-        to = descriptor_of(sink)
+        sink_fd = socket_fd(sink)
         try:
-            while held:
-                held -= os.splice(out, to, held, flags=FLAGS)
+            while in_pipe:
+                in_pipe -= os.splice(read_fd, sink_fd, in_pipe, flags=FLAGS)
         except OSError:  # The sink is full, or closed, which its transport will notice.
-            untaken = os.read(out, held)
-            held -= len(untaken)
-            return taken, untaken
-        return taken, b""
+            unsent = os.read(read_fd, in_pipe)
+            in_pipe -= len(unsent)
+            return size, unsent
+        return size, b""
     finally:
-        if held:  # Never reuse a non-empty pipe: its bytes would leak into another body.
-            close_all(pipe)
+        if in_pipe:  # Never reuse a non-empty pipe: its bytes would leak into another body.
+            close_fds(pipe)
         else:
-            _idle.append(pipe)
+            _spare_pipes.append(pipe)
 
 
-def descriptor_of(transport: asyncio.Transport) -> int:
+def socket_fd(transport: asyncio.Transport) -> int:
     """Return the file descriptor of the transport's socket."""
     descriptor: int = transport.get_extra_info("socket").fileno()
     return descriptor
@@ -70,12 +72,12 @@ def make_pipe() -> tuple[int, int]:
     try:
         fcntl(pipe[0], F_SETPIPE_SZ, PIPE_BYTES)
     except OSError:
-        close_all(pipe)
+        close_fds(pipe)
         raise
     return pipe
 
 
-def close_all(descriptors: Iterable[int]) -> None:
+def close_fds(descriptors: Iterable[int]) -> None:
     """Close the file descriptors."""
     for descriptor in descriptors:
         os.close(descriptor)

@@ -15,14 +15,14 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import Reply
-from lb.http.websocket import GOING_AWAY, Frames
-from lb.http1.framing import Octets
-from lb.proxy.bodies.filters import ResponseStage
+from lb.http.websocket import GOING_AWAY, FrameTracker
+from lb.http1.framing import BytesLike
+from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
-    from lb.proxy.backends.connection import Backend
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.backends.connection import BackendStream
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 KEEPALIVE_IDLE_S: Final = 60
 KEEPALIVE_INTERVAL_S: Final = 10
@@ -30,19 +30,23 @@ KEEPALIVE_PROBES: Final = 6
 WEBSOCKET: Final = b"websocket"
 
 
-class Tunnel(ResponseStage):
-    """One tunnel, which closes once both sides have been idle for `tunnel_s` seconds."""
+class Tunnel(ResponseFilter):
+    """One tunnel, which closes once both sides have been idle for `tunnel_timeout_s` seconds."""
 
     __slots__ = (
-        "_backend", "_exchange", "_from_client", "_idle_s", "deadline",
+        "_backend",
+        "_client_frames",
+        "_exchange",
+        "_idle_s",
+        "deadline",
     )  # fmt: skip
     __deletable__ = ("_backend", "_exchange")  # For mypyc.
 
-    def __init__(self, exchange: RunningExchange, backend: Backend, now: float) -> None:
+    def __init__(self, exchange: ExchangeInterface, backend: BackendStream, now: float) -> None:
         self._exchange, self._backend = exchange, backend
-        self._idle_s = exchange.tunnel_s
+        self._idle_s = exchange.tunnel_timeout_s
         self.deadline = now + self._idle_s
-        self._from_client = Frames() if exchange.upgrade == WEBSOCKET else None
+        self._client_frames = FrameTracker() if exchange.upgrade == WEBSOCKET else None
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:
@@ -50,35 +54,35 @@ class Tunnel(ResponseStage):
         self.deadline = NEVER
         self._exchange.end_early(Reply(504, "tunnel_idle"))
 
-    def request_data(self, payload: bytes, *, whole: bool) -> None:
+    def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
         """Relay client data to the backend, tracking WebSocket frame boundaries."""
         self.deadline = monotonic() + self._idle_s
-        if self._from_client is not None:
-            self._from_client.take(payload)
-        self._backend.relay(payload)
+        if self._client_frames is not None:
+            self._client_frames.feed(payload)
+        self._backend.send_tunnel_data(payload)
 
-    def send_data(self, payload: Octets) -> None:
+    def send_data(self, payload: BytesLike) -> None:
         """Relay backend data to the client."""
         self.deadline = monotonic() + self._idle_s
-        self.after.send_data(payload)
+        self.next_filter.send_data(payload)
 
-    def client_ended(self) -> None:
+    def on_tunnel_client_eof(self) -> None:
         """Half-close the backend connection. No close frame can be sent after this."""
-        self._from_client = None
-        self._backend.end_writing()
+        self._client_frames = None
+        self._backend.half_close()
 
-    def say_goodbye(self) -> None:
+    def send_websocket_close(self) -> None:
         """Send a WebSocket close frame to the backend, unless the client is in mid-frame."""
-        if self._from_client is not None and self._from_client.between:
-            self._backend.relay(GOING_AWAY)
+        if self._client_frames is not None and self._client_frames.at_boundary:
+            self._backend.send_tunnel_data(GOING_AWAY)
 
     def close(self) -> None:
         self.deadline = NEVER
-        self._exchange.worker.deadlines.forget(self)
+        self._exchange.worker.deadlines.unwatch(self)
         del self._exchange, self._backend
 
 
-def keep_alive(transport: asyncio.Transport) -> None:
+def set_tcp_keepalive(transport: asyncio.Transport) -> None:
     """Enable TCP keepalive, to detect a peer that disappears without closing."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family == socket.AF_UNIX:

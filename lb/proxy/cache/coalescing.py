@@ -12,13 +12,13 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.cache.entry import Kept, Teller
+from lb.proxy.cache.entry import CacheEntry, IdentityKey
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
 # Fetches that one request may wait for. If the first is for another variant, is purged, or loses
@@ -26,22 +26,22 @@ WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backe
 WAITS_MAX: Final = 2
 
 
-class Flight:
-    """A fetch in progress, and its waiters. `values` identifies the variant that they share."""
+class PendingFetch:
+    """A fetch in progress, and its waiters. `variant` identifies the variant that they share."""
 
-    __slots__ = ("values", "waiting")
+    __slots__ = ("variant", "waiting")
 
     def __init__(self, values: tuple[bytes, ...]) -> None:
-        self.values = values
+        self.variant = values
         self.waiting: dict[Waiter, None] = {}  # an ordered set, with one item per request
 
-    def turn_away(self, kept: Kept) -> None:
-        """Wake the waiters that `kept` will not match, because of Vary or their identity."""
+    def wake_mismatched(self, entry: CacheEntry) -> None:
+        """Wake the waiters that `entry` will not match, because of Vary or their identity."""
         for waiter in tuple(self.waiting):
-            if not kept.fits(waiter.teller, waiter.lines):
+            if not entry.matches_request(waiter.identity, waiter.lines):
                 waiter.wake()
 
-    def land(self) -> None:
+    def wake_all(self) -> None:
         """Wake all waiters, because the response has been stored or will not be."""
         for waiter in tuple(self.waiting):
             waiter.wake()
@@ -50,29 +50,29 @@ class Flight:
 class Waiter(LocalOrigin):
     """The local origin of a waiting request. `lines` holds the headers it would forward."""
 
-    __slots__ = ("_exchange", "_flight", "deadline", "lines", "teller")
+    __slots__ = ("_exchange", "_fetch", "deadline", "identity", "lines")
 
     def __init__(
-        self, exchange: RunningExchange, flight: Flight, teller: Teller, lines: bytes
+        self, exchange: ExchangeInterface, fetch: PendingFetch, identity: IdentityKey, lines: bytes
     ) -> None:
         super().__init__()
-        self._exchange: RunningExchange | None = exchange
-        self._flight = flight
-        self.teller = teller
+        self._exchange: ExchangeInterface | None = exchange
+        self._fetch = fetch
+        self.identity = identity
         self.lines = lines
         self.deadline = NEVER
 
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
         body: RequestBody | None,
         now: float,
     ) -> None:
-        self._flight.waiting[self] = None
-        self.deadline = exchange.waited_since + WAIT_S_MAX
+        self._fetch.waiting[self] = None
+        self.deadline = exchange.first_miss_at + WAIT_S_MAX
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:
@@ -82,21 +82,21 @@ class Waiter(LocalOrigin):
     def wake(self) -> None:
         """Schedule the request to repeat its cache lookup in the next loop iteration."""
         exchange = self._exchange
-        if exchange is not None and self in self._flight.waiting:
-            self._leave()
-            exchange.worker.loop.call_soon(self._go_on)
+        if exchange is not None and self in self._fetch.waiting:
+            self._stop_waiting()
+            exchange.worker.loop.call_soon(self._retry_lookup)
 
     def close(self) -> None:
         if self._exchange is not None:
-            self._leave()
+            self._stop_waiting()
             self._exchange = None
 
-    def _go_on(self) -> None:
+    def _retry_lookup(self) -> None:
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
-            exchange.look_again(monotonic())
+            exchange.try_cache_or_proxy(monotonic())
 
-    def _leave(self) -> None:
+    def _stop_waiting(self) -> None:
         assert self._exchange is not None, "internal error: the cache fetch was not sent"
-        self._flight.waiting.pop(self, None)
-        self._exchange.worker.deadlines.forget(self)
+        self._fetch.waiting.pop(self, None)
+        self._exchange.worker.deadlines.unwatch(self)

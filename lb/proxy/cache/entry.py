@@ -2,8 +2,8 @@
 Cache entries, and the local origins that serve them.
 
 A small response is served directly by its entry, which all requests share. A body larger than
-`PIECE` is served by a per-request object that tracks the client's position. All times are monotonic
-seconds.
+`CHUNK_BYTES` is served by a per-request object that tracks the client's position. All times are
+monotonic seconds.
 """
 
 from __future__ import annotations
@@ -11,169 +11,201 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import Terms, conditions, variant
-from lb.http.conditional import WHOLE, Conditions, conditions_of, head_of_part, select
+from lb.http.cache_policy import Freshness, revalidation_headers, variant_key
+from lb.http.conditional import (
+    OK,
+    Conditions,
+    derive_response_head,
+    evaluate_conditions,
+    request_conditions,
+)
 from lb.http.local_reply import Reply
-from lb.http.message import RequestHead, ResponseHead, field_values, head_of
-from lb.http1.framing import LengthBody, Octets
+from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
+from lb.http1.framing import BytesLike, LengthBody
 from lb.proxy.backends.local_origin import LocalOrigin
 
 if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.cache.store import CacheStore, Place
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.cache.store import CacheSlot, CacheStore
+    from lb.proxy.exchange_interface import ExchangeInterface
 
-PIECE: Final = 64 * 1024  # body bytes that are sent to a client at a time
+CHUNK_BYTES: Final = 64 * 1024  # body bytes that are sent to a client at a time
 # largest request header block to memoise; most browsers send less
-FIELDS_REMEMBERED_MAX: Final = 1024
+MEMO_BYTES_MAX: Final = 1024
 OBJECTS_BYTES: Final = 2048  # approximate memory overhead per entry
 TAG_BYTES: Final = 128  # approximate memory overhead per tag
 # A view that waits in a client's send buffer keeps the whole body alive, also after the entry is
 # unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
-COPIED_TAIL: Final = 3 * PIECE
+COPIED_TAIL: Final = 3 * CHUNK_BYTES
 
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
-_ALL_THERE: Final = LengthBody(0)
+_COMPLETE_BODY: Final = LengthBody(0)
 # A request's identity as the backend sees it. None means that the request has credentials, and
 # matches no other request. Otherwise it holds the headers that plugins set.
-Teller = bytes | None
-Part = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
+IdentityKey = bytes | None
+ResponseRange = tuple[
+    ResponseHead, int, int
+]  # response headers, and the start and end offsets in the body
 
 
-class Kept(LocalOrigin):
-    """A cached response, with its freshness information (`terms`) and its variant."""
+class CacheEntry(LocalOrigin):
+    """A cached response, with its freshness information (`freshness`) and its variant."""
 
     __slots__ = (
-        "_age", "_asked", "_head", "_via", "abandoned", "asked", "body", "counted", "etag", "lines",
-        "modified", "names", "number", "place", "progressed", "readers", "size", "status", "stored",
-        "tags", "teller", "terms", "text", "used", "values", "written",
+        "_age",
+        "_head",
+        "_memo",
+        "_via",
+        "abandoned_at",
+        "body",
+        "counted",
+        "etag",
+        "fetched_at",
+        "freshness",
+        "identity",
+        "last_write",
+        "lines",
+        "modified",
+        "progressed_at",
+        "purge_seq",
+        "readers",
+        "size",
+        "slot",
+        "status",
+        "stored_at",
+        "tags",
+        "text",
+        "used",
+        "variant",
+        "vary",
     )  # fmt: skip
 
     def __init__(
         self,
-        place: Place,
+        slot: CacheSlot,
         head: tuple[int, bytes, bytes],
         body: bytes,
-        terms: Terms,
-        asked: float,
-        number: int,
+        freshness: Freshness,
+        fetched_at: float,
+        purge_seq: int,
     ) -> None:
         """
         Create an entry.
 
         Args:
-            place: The state of its cache key.
+            slot: The state of its cache key.
             head: The status code, the code and reason phrase as received, and the header lines.
-            body: The body. If it is not yet complete, call `fill` later.
-            terms: Its freshness lifetime and related directives.
-            asked: When the fetch started.
-            number: The value of `Purges.number` when the fetch started.
+            body: The body. If it is not yet complete, call `set_body` later.
+            freshness: Its freshness lifetime and related directives.
+            fetched_at: When the fetch started.
+            purge_seq: The value of `PurgeLog.sequence` when the fetch started.
         """
         super().__init__()
-        self.place = place
+        self.slot = slot
         self.status, self.text, self.lines = head
         self.body = body
-        self.terms = terms
-        self.asked = asked
-        self.stored = 0.0  # when the fetch was complete
-        self.number = number  # `Purges.number` at the last validity check
-        self.names: tuple[bytes, ...] = ()  # the request headers that it varies by
-        self.values: tuple[bytes, ...] = ()  # their values in the request that fetched it
-        self.teller: Teller = b""
+        self.freshness = freshness
+        self.fetched_at = fetched_at
+        self.stored_at = 0.0  # when the fetch was complete
+        self.purge_seq = purge_seq  # `PurgeLog.sequence` at the last validity check
+        self.vary: tuple[bytes, ...] = ()  # the request headers that it varies by
+        self.variant: tuple[bytes, ...] = ()  # their values in the request that fetched it
+        self.identity: IdentityKey = b""
         self.tags: frozenset[str] = frozenset()
-        self.written = -1.0  # `Writes.last` at the last validity check
-        self.readers: dict[Reader, None] = {}  # clients that get it piece by piece
-        self.progressed = 0.0  # when one of them last took a piece
-        self.abandoned = 0.0  # when one of them last left early; 0 after one has finished
+        self.last_write = -1.0  # `WriteTimes.last` at the last validity check
+        self.readers: dict[EntryReader, None] = {}  # clients that get it piece by piece
+        self.progressed_at = 0.0  # when one of them last took a piece
+        self.abandoned_at = 0.0  # when one of them last left early; 0 after one has finished
         self.counted = False  # included in `CacheStore.bytes`
         self.used = False  # the reference bit for second-chance eviction
-        self.etag = b"".join(field_values(self.lines, b"etag")[:1])
-        self.modified = b"".join(field_values(self.lines, b"last-modified")[:1])
+        self.etag = b"".join(header_values(self.lines, b"etag")[:1])
+        self.modified = b"".join(header_values(self.lines, b"last-modified")[:1])
         self.size = 0
-        self.fill(body)
+        self.set_body(body)
         self._age = -1
         self._head: ResponseHead | None = None
         self._via = b""
-        # Memoises the last result of `part`, since many requests have identical headers.
-        self._asked: tuple[ResponseHead, bytes, bytes, Part] | None = None
+        # Memoises the last result of `select_response`, since many requests have identical headers.
+        self._memo: tuple[ResponseHead, bytes, bytes, ResponseRange] | None = None
 
-    def fill(self, body: bytes) -> None:
+    def set_body(self, body: bytes) -> None:
         """Set the complete body, and compute the entry's size in memory."""
         self.body = body
-        asked = self.place.size + sum(map(len, self.values)) + len(self.teller or b"")
-        said = len(body) + len(self.lines) + len(self.tags) * TAG_BYTES
-        self.size = said + asked + OBJECTS_BYTES
+        key_size = self.slot.size + sum(map(len, self.variant)) + len(self.identity or b"")
+        response_size = len(body) + len(self.lines) + len(self.tags) * TAG_BYTES
+        self.size = response_size + key_size + OBJECTS_BYTES
 
-    def is_for(self, teller: Teller) -> bool:
+    def allows_identity(self, identity: IdentityKey) -> bool:
         """Whether a client with this identity may get it."""
-        return self.terms.for_all or (teller == self.teller and teller is not None)
+        return self.freshness.public or (identity == self.identity and identity is not None)
 
-    def fits(self, teller: Teller, lines: bytes) -> bool:
+    def matches_request(self, identity: IdentityKey, lines: bytes) -> bool:
         """Whether it matches a request with this identity and these forwarded header lines."""
-        return self.is_for(teller) and variant(self.names, lines) == self.values
+        return self.allows_identity(identity) and variant_key(self.vary, lines) == self.variant
 
-    def left(self, now: float) -> float:
+    def ttl(self, now: float) -> float:
         """Return the remaining freshness lifetime in seconds. It is negative for a stale entry."""
-        return self.terms.lifetime - self.terms.age - (now - self.asked)
+        return self.freshness.lifetime - self.freshness.age - (now - self.fetched_at)
 
     @property
-    def conditions(self) -> bytes:
+    def validators(self) -> bytes:
         """The conditional headers for revalidation, or b"" if the entry has no validator."""
-        return conditions(self.lines)
+        return revalidation_headers(self.lines)
 
-    def head(self, via: bytes, now: float) -> ResponseHead:
+    def build_head(self, via: bytes, now: float) -> ResponseHead:
         """
         Return the full response's headers, with Age and Cache-Status. Rebuilt once per second.
         """
-        age = int(now - self.asked + self.terms.age)
+        age = int(now - self.fetched_at + self.freshness.age)
         head = self._head
         if head is None or age != self._age or via is not self._via:
-            left = int(self.terms.lifetime) - age
-            more = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, left)
-            lines, length = self.lines + more, len(self.body)
-            head = self._head = head_of(self.status, self.text, lines, length, dated=True)
+            ttl = int(self.freshness.lifetime) - age
+            extra = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, ttl)
+            lines, length = self.lines + extra, len(self.body)
+            head = self._head = build_response_head(
+                self.status, self.text, lines, length, has_date=True
+            )
             self._age, self._via = age, via
         return head
 
-    def part(self, exchange: RunningExchange, request: RequestHead, now: float) -> Part:
+    def select_response(
+        self, exchange: ExchangeInterface, request: RequestHead, now: float
+    ) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
-        whole, block = self.head(exchange.worker.via, now), request.fields.kept
-        asked = self._asked
-        if (
-            asked is not None
-            and asked[0] is whole
-            and asked[1] == request.method
-            and asked[2] == block
-        ):
-            return asked[3]
+        full, block = self.build_head(exchange.worker.via, now), request.fields.forwarded
+        memo = self._memo
+        if memo is not None and memo[0] is full and memo[1] == request.method and memo[2] == block:
+            return memo[3]
         part = None
-        if self.status == WHOLE:
+        if self.status == OK:
             unchanged = request is exchange.head and request.fields.plain
-            wanted = conditions_of(request.fields) if unchanged else Conditions(block)
-            part = self._select(request.method, wanted, whole)
-        part = part or (whole, 0, len(self.body))
-        if len(block) <= FIELDS_REMEMBERED_MAX:
-            self._asked = whole, request.method, block, part
+            wanted = request_conditions(request.fields) if unchanged else Conditions(block)
+            part = self._apply_conditions(request.method, wanted, full)
+        part = part or (full, 0, len(self.body))
+        if len(block) <= MEMO_BYTES_MAX:
+            self._memo = full, request.method, block, part
         return part
 
-    def _select(self, method: bytes, wanted: Conditions, whole: ResponseHead) -> Part | None:
+    def _apply_conditions(
+        self, method: bytes, wanted: Conditions, full: ResponseHead
+    ) -> ResponseRange | None:
         """Evaluate preconditions and Range. Return None if the full response is to be sent."""
-        chosen = select(
+        selection = evaluate_conditions(
             method,
             wanted,
             etag=self.etag,
             modified=self.modified,
             size=len(self.body),
         )
-        if chosen.status == WHOLE:
+        if selection.status == OK:
             return None
-        return head_of_part(whole, chosen), chosen.start, chosen.end
+        return derive_response_head(full, selection), selection.start, selection.end
 
     # The `LocalOrigin` interface.
 
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -181,59 +213,59 @@ class Kept(LocalOrigin):
         now: float,
     ) -> None:
         """Serve the whole response synchronously."""
-        answer, at, end = self.part(exchange, head, now)
+        response, at, end = self.select_response(exchange, head, now)
         if at == end or head.method != b"GET":
-            exchange.response_started(answer, None, b"", now)
+            exchange.on_response_head(response, None, b"", now)
         elif end - at == len(self.body):
-            exchange.response_started(answer, _ALL_THERE, self.body, now)
+            exchange.on_response_head(response, _COMPLETE_BODY, self.body, now)
         else:
-            exchange.response_started(answer, _ALL_THERE, self.body[at:end], now)
-        exchange.response_ended(now, reusable=False)
+            exchange.on_response_head(response, _COMPLETE_BODY, self.body[at:end], now)
+        exchange.on_response_end(now, reusable=False)
 
 
-class Reader:
+class EntryReader:
     """One client's position in a cached body. The entry is pinned until the range is handed out."""
 
-    __slots__ = ("_at", "_end", "_exchange", "_kept", "_store", "done")
+    __slots__ = ("_at", "_end", "_entry", "_exchange", "_store", "done")
 
     def __init__(
-        self, store: CacheStore, exchange: RunningExchange, kept: Kept, at: int, end: int
+        self, store: CacheStore, exchange: ExchangeInterface, entry: CacheEntry, at: int, end: int
     ) -> None:
         self._store = store
-        self._exchange: RunningExchange | None = exchange
-        self._kept: Kept | None = kept
+        self._exchange: ExchangeInterface | None = exchange
+        self._entry: CacheEntry | None = entry
         self._at = at
         self._end = end
         self.done = False  # The whole range has been handed out.
-        store.pin(kept, self)
+        store.pin(entry, self)
 
-    def take(self) -> Octets:
+    def next_chunk(self) -> BytesLike:
         """Return the next piece, or b"" if the reader is done, closed or aborted."""
-        kept, at, end = self._kept, self._at, self._end
-        if kept is None:
+        entry, at, end = self._entry, self._at, self._end
+        if entry is None:
             return b""
-        self._at = min(at + PIECE, end)
+        self._at = min(at + CHUNK_BYTES, end)
         if end - at > COPIED_TAIL:
-            return memoryview(kept.body)[at : self._at]
+            return memoryview(entry.body)[at : self._at]
         if self._at == end:
             self.done = True
             self.close()
-        return kept.body[at : self._at]
+        return entry.body[at : self._at]
 
-    def progress(self) -> None:
+    def record_progress(self) -> None:
         """Record that the client has caught up."""
-        if self._kept is not None:
-            self._kept.progressed = monotonic()
+        if self._entry is not None:
+            self._entry.progressed_at = monotonic()
 
     def close(self) -> None:
         """Release the entry."""
-        kept, self._kept, self._exchange = self._kept, None, None
-        if kept is not None:
+        entry, self._entry, self._exchange = self._entry, None, None
+        if entry is not None:
             now = monotonic()
-            kept.abandoned = 0.0 if self.done else now
+            entry.abandoned_at = 0.0 if self.done else now
             if self.done:
-                kept.progressed = now
-            self._store.unpin(kept, self)
+                entry.progressed_at = now
+            self._store.unpin(entry, self)
 
     def abort(self) -> None:
         """Release the entry, and cut the response short in a later turn of the event loop."""
@@ -243,41 +275,41 @@ class Reader:
             exchange.worker.loop.call_soon(exchange.end_early, _ABORTED)
 
 
-class KeptPart(LocalOrigin):
+class CachedBodyStream(LocalOrigin):
     """Streams a large cached body, or a range of it, to one client with backpressure."""
 
-    __slots__ = ("_exchange", "_kept", "_paused", "_reader", "_store")
+    __slots__ = ("_entry", "_exchange", "_paused", "_reader", "_store")
 
-    def __init__(self, kept: Kept, store: CacheStore) -> None:
+    def __init__(self, entry: CacheEntry, store: CacheStore) -> None:
         super().__init__()
-        self._kept: Kept | None = kept  # until `begin`
+        self._entry: CacheEntry | None = entry  # until `send_request`
         self._store = store
         self._paused = False
-        self._reader: Reader | None = None
-        self._exchange: RunningExchange | None = None
+        self._reader: EntryReader | None = None
+        self._exchange: ExchangeInterface | None = None
 
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
         body: RequestBody | None,
         now: float,
     ) -> None:
-        kept, self._kept = self._kept, None
-        assert kept is not None, "internal error: a cached response was served twice"
-        answer, at, end = kept.part(exchange, head, now)
+        entry, self._entry = self._entry, None
+        assert entry is not None, "internal error: a cached response was served twice"
+        response, at, end = entry.select_response(exchange, head, now)
         if head.method != b"GET" or at == end:
-            exchange.response_started(answer, None, b"", now)
-            exchange.response_ended(now, reusable=False)
+            exchange.on_response_head(response, None, b"", now)
+            exchange.on_response_end(now, reusable=False)
             return
-        first = min(at + PIECE, end)
+        first = min(at + CHUNK_BYTES, end)
         if first < end:
-            self._reader = Reader(self._store, exchange, kept, first, end)
+            self._reader = EntryReader(self._store, exchange, entry, first, end)
         self._exchange = exchange
-        exchange.response_started(answer, LengthBody(end - first), kept.body[at:first], now)
-        self._go_on()
+        exchange.on_response_head(response, LengthBody(end - first), entry.body[at:first], now)
+        self._send_chunks()
 
     def pause_reading(self) -> None:
         self._paused = True
@@ -286,22 +318,22 @@ class KeptPart(LocalOrigin):
         if self._paused:
             self._paused = False
             if self._reader is not None:
-                self._reader.progress()
-            self._go_on()
+                self._reader.record_progress()
+            self._send_chunks()
 
     def close(self) -> None:
         self._exchange = None
         if self._reader is not None:
             self._reader.close()
 
-    def _go_on(self) -> None:
+    def _send_chunks(self) -> None:
         reader = self._reader
         while self._exchange is not None and not self._paused:
             if reader is None or reader.done:
                 exchange, self._exchange = self._exchange, None
-                exchange.response_ended(monotonic(), reusable=False)
+                exchange.on_response_end(monotonic(), reusable=False)
                 return
-            piece = reader.take()
+            piece = reader.next_chunk()
             if not piece:
                 return
-            self._exchange.response_continued(piece)
+            self._exchange.on_response_data(piece)

@@ -2,14 +2,16 @@
 Tracks which cached responses have been invalidated by `lb cache purge`.
 
 A purge is a write to the cluster, and reaches a worker in a config snapshot. The worker
-acknowledges the snapshot after `adopt` returns, and the operator is then told that no worker serves
-the purged responses. To uphold that guarantee, a cache (using `server.config.purges`) must:
+acknowledges the snapshot after `apply_history` returns, and the operator is then told that no
+worker serves the purged responses. To uphold that guarantee, a cache (using `server.config.purges`)
+must:
 
-- Record `number` before it sends a request to the backend, and store it with the response. A purge
+- Record `sequence` before it sends a request to the backend, and store it with the response. A
+    purge
   that arrives during the fetch then invalidates that response too.
-- Compare the stored number with `number` before serving the response, including to coalesced
-  requests. If they differ, call `void`. If the response is still valid, store the current `number`,
-  so that each entry is checked only once per purge.
+- Compare the stored number with `sequence` before serving the response, including to coalesced
+  requests. If they differ, call `is_purged`. If the response is still valid, store the current
+  `sequence`, so that each entry is checked only once per purge.
 - Refuse to store a response that has more tags than the cache would retain.
 
 Purge numbers are local to the worker. Registry revisions are unsuitable because they can go
@@ -23,12 +25,12 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from lb.http.paths import plainest
-from lb.http.routing import host_fits, path_fits
+from lb.http.paths import normalise_aggressively
+from lb.http.routing import host_matches, path_matches
 from lb.model import PURGES_MAX
 
 
-class Scope(NamedTuple):
+class PurgeScope(NamedTuple):
     """The responses that a purge applies to. All non-empty fields must match."""
 
     tag: str = ""
@@ -36,68 +38,72 @@ class Scope(NamedTuple):
     path: str = ""  # as in a route: a prefix of whole segments, or `=` and an exact path
     route: str = ""
 
-    def holds(self, tags: Collection[str], host: str, path: str, route: str) -> bool:
+    def matches(self, tags: Collection[str], host: str, path: str, route: str) -> bool:
         """Whether a response with these tags, host, path and route is in scope."""
         return (
             (not self.tag or self.tag in tags)
             and (not self.route or self.route == route)
-            and (not self.host or host_fits(self.host, host))
+            and (not self.host or host_matches(self.host, host))
             and (
                 not self.path
-                or path_fits(self.path, path)
+                or path_matches(self.path, path)
                 # Also match the decoded form, for servers that treat `%2F` as a slash.
-                or path_fits(self.path, plainest(path))
+                or path_matches(self.path, normalise_aggressively(path))
             )
         )
 
 
-Row = tuple[object, ...]  # Revision, time, and then the fields of a `Scope`.
+PurgeRow = tuple[object, ...]  # Revision, time, and then the fields of a `PurgeScope`.
 
 
-class Purges:
+class PurgeLog:
     """The most recent purges, up to `PURGES_MAX`, in the order of their arrival."""
 
-    __slots__ = ("_all_before", "_known", "_purges", "number")
+    __slots__ = ("_known", "_oldest_valid", "_purges", "sequence")
 
     def __init__(self) -> None:
-        self.number = 0  # increases whenever purges are added
-        self._all_before = 0  # Entries with a lower number are invalid: their purges were dropped.
-        self._known: frozenset[Row] = frozenset()
-        self._purges: deque[tuple[int, Scope]] = deque(maxlen=PURGES_MAX)
+        self.sequence = 0  # increases whenever purges are added
+        self._oldest_valid = (
+            0  # Entries with a lower number are invalid: their purges were dropped.
+        )
+        self._known: frozenset[PurgeRow] = frozenset()
+        self._purges: deque[tuple[int, PurgeScope]] = deque(maxlen=PURGES_MAX)
 
-    def adopt(self, rows: Iterable[Iterable[object]]) -> None:
+    def apply_history(self, rows: Iterable[Iterable[object]]) -> None:
         """Apply the new entries in a snapshot's purge history, which is ordered oldest first."""
-        told = [tuple(row) for row in rows]
-        new = [row for row in told if row not in self._known]
-        self._known = frozenset(told)
+        history = [tuple(row) for row in rows]
+        new = [row for row in history if row not in self._known]
+        self._known = frozenset(history)
         if len(new) >= PURGES_MAX:
             # The whole history is new, so older purges may have been missed. Invalidate all.
-            self.number += 1
-            self._all_before = self.number
+            self.sequence += 1
+            self._oldest_valid = self.sequence
             self._purges.clear()
         elif new:
-            self.add(Scope(*map(str, row[2:])) for row in new)
+            self.add(PurgeScope(*map(str, row[2:])) for row in new)
 
-    def add(self, scopes: Iterable[Scope]) -> None:
+    def add(self, scopes: Iterable[PurgeScope]) -> None:
         """Invalidate the responses in `scopes` whose fetch has already started."""
-        self.number += 1
+        self.sequence += 1
         for scope in scopes:
             if len(self._purges) == PURGES_MAX:
-                self._all_before = self._purges[0][0]
-            self._purges.append((self.number, scope))
+                self._oldest_valid = self._purges[0][0]
+            self._purges.append((self.sequence, scope))
 
-    def void(self, number: int, tags: Collection[str], host: str, path: str, route: str) -> bool:
+    def is_purged(
+        self, sequence: int, tags: Collection[str], host: str, path: str, route: str
+    ) -> bool:
         """
         Whether a cached response has been purged.
 
-        `number` is the value of `self.number` when its fetch started. `host` must be in lower case
-        and without a port, and `path` must be normalised, as for route matching.
+        `sequence` is the value of `self.number` when its fetch started. `host` must be in lower
+        case and without a port, and `path` must be normalised, as for route matching.
         """
-        if number < self._all_before:
+        if sequence < self._oldest_valid:
             return True
         for since, scope in reversed(self._purges):
-            if since <= number:
+            if since <= sequence:
                 return False
-            if scope.holds(tags, host, path, route):
+            if scope.matches(tags, host, path, route):
                 return True
         return False

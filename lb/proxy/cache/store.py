@@ -16,55 +16,66 @@ from collections import OrderedDict
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import variant
-from lb.proxy.cache.entry import Kept, Reader, Teller
+from lb.http.cache_policy import variant_key
+from lb.proxy.cache.entry import CacheEntry, EntryReader, IdentityKey
 
 if TYPE_CHECKING:
-    from lb.proxy.cache.coalescing import Flight
+    from lb.proxy.cache.coalescing import PendingFetch
 
 VARIANTS_MAX: Final = 16  # variants per cache key
-PLACES_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached
-PLACES_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
+EMPTY_SLOTS_MAX: Final = (
+    10_000  # keys that have only metadata, such as why a response was not cached
+)
+EMPTY_SLOTS_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
 # A reader that takes no piece for this long has stalled. Not Final: tests patch it.
 STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
 
 # Route, upstream, scheme, X-Forwarded-Host and the target as it was received; the forwarded Host
-# and target, if they differ from those; `Question.script` and `Question.foreign`.
-Key = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
+# and target, if they differ from those; `CacheRequest.key_headers` and `CacheRequest.has_origin`.
+CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
 
 
-class Place:
+class CacheSlot:
     """The state of one cache key: its variants, fetches in progress and coalescing hints."""
 
     __slots__ = (
-        "answers", "failed_until", "flights", "for_all", "key", "names", "reason", "size",
-        "told_until", "unshared_until", "varies",
+        "entries",
+        "failed_until",
+        "fetches",
+        "key",
+        "pass_until",
+        "personal_pass_until",
+        "public",
+        "reason",
+        "size",
+        "varies",
+        "vary",
     )  # fmt: skip
 
-    def __init__(self, key: Key) -> None:
+    def __init__(self, key: CacheKey) -> None:
         self.key = key
         self.size = sum(len(part) for part in (*key[2:5], key[6], *(key[5] or ())) if part)
-        self.answers: list[Kept] = []  # the variants, newest last
-        self.flights: dict[tuple[bytes, ...], Flight] = {}  # keyed by the values of `names`
-        self.names: tuple[bytes, ...] = ()  # the request headers that the last response varied by
+        self.entries: list[CacheEntry] = []  # the variants, newest last
+        self.fetches: dict[tuple[bytes, ...], PendingFetch] = {}  # keyed by the values of `vary`
+        self.vary: tuple[bytes, ...] = ()  # the request headers that the last response varied by
         self.varies = False  # whether any entry stored here has depended on request headers
         self.reason = ""  # why the last response was not cached
-        self.for_all = True  # False if the last cached response was limited to one identity
+        self.public = True  # False if the last cached response was limited to one identity
         # Coalescing is disabled until these times, for requests without and with credentials.
-        self.unshared_until = self.told_until = 0.0
+        self.pass_until = self.personal_pass_until = 0.0
         # Until then, stale-if-error applies without contacting the backend.
         self.failed_until = 0.0
 
-    def find(self, teller: Teller, lines: bytes) -> Kept | None:
+    def find_variant(self, identity: IdentityKey, lines: bytes) -> CacheEntry | None:
         """Return the newest variant that matches a request, even if it is stale, or None."""
         names: tuple[bytes, ...] = ()
         values: tuple[bytes, ...] = ()
-        for kept in reversed(self.answers):
-            if kept.names != names:  # Entries of one URL usually have the same Vary.
-                names, values = kept.names, variant(kept.names, lines)
-            if kept.values == values and kept.is_for(teller):
-                return kept
+        for entry in reversed(self.entries):
+            if entry.vary != names:  # Entries of one URL usually have the same Vary.
+                names, values = entry.vary, variant_key(entry.vary, lines)
+            if entry.variant == values and entry.allows_identity(identity):
+                return entry
         return None
 
 
@@ -72,76 +83,79 @@ class CacheStore:
     """The cache index, with memory accounting and eviction."""
 
     def __init__(self) -> None:
-        self.places: dict[Key, Place] = {}
+        self.slots: dict[CacheKey, CacheSlot] = {}
         self.bytes_max = 0
         self.bytes = 0  # stored entries, plus responses that are being recorded
         self.pinned = 0  # the part of `bytes` that waits for clients
         self.evicted = 0
-        self._unprotected: OrderedDict[Kept, None] = OrderedDict()  # pinned beyond the share
-        self._order: OrderedDict[Kept, None] = OrderedDict()
-        self._empty: OrderedDict[Key, Place] = OrderedDict()
+        self._unprotected: OrderedDict[CacheEntry, None] = OrderedDict()  # pinned beyond the share
+        self._order: OrderedDict[CacheEntry, None] = OrderedDict()
+        self._empty: OrderedDict[CacheKey, CacheSlot] = OrderedDict()
         self._empty_bytes = 0
 
-    def place(self, key: Key) -> Place:
-        """Return the `Place` for a key, creating it if necessary. Call `settle` after using it."""
-        place = self.places.get(key)
-        if place is None:
-            place = self.places[key] = Place(key)
-        return place
+    def get_slot(self, key: CacheKey) -> CacheSlot:
+        """
+        Return the `CacheSlot` for a key, creating it if necessary. Call `release_slot` after using
+        it.
+        """
+        slot = self.slots.get(key)
+        if slot is None:
+            slot = self.slots[key] = CacheSlot(key)
+        return slot
 
-    def settle(self, place: Place) -> None:
-        """Finish using a `Place`. If it has no entries or fetches, it becomes evictable."""
-        if place.answers or place.flights:
-            self._fill(place)
-        elif self.places.get(place.key) is place:
-            self._fill(place)
-            self._empty[place.key] = place
-            self._empty_bytes += place.size
-            while len(self._empty) > PLACES_MAX or self._empty_bytes > PLACES_BYTES_MAX:
+    def release_slot(self, slot: CacheSlot) -> None:
+        """Finish using a `CacheSlot`. If it has no entries or fetches, it becomes evictable."""
+        if slot.entries or slot.fetches:
+            self._unmark_empty(slot)
+        elif self.slots.get(slot.key) is slot:
+            self._unmark_empty(slot)
+            self._empty[slot.key] = slot
+            self._empty_bytes += slot.size
+            while len(self._empty) > EMPTY_SLOTS_MAX or self._empty_bytes > EMPTY_SLOTS_BYTES_MAX:
                 oldest = next(iter(self._empty.values()))
-                self._fill(oldest)
-                if not oldest.answers and not oldest.flights:
-                    del self.places[oldest.key]
+                self._unmark_empty(oldest)
+                if not oldest.entries and not oldest.fetches:
+                    del self.slots[oldest.key]
 
-    def _fill(self, place: Place) -> None:
-        """Remove a `Place` from the list of empty ones."""
-        if self._empty.pop(place.key, None) is not None:
-            self._empty_bytes -= place.size
+    def _unmark_empty(self, slot: CacheSlot) -> None:
+        """Remove a `CacheSlot` from the list of empty ones."""
+        if self._empty.pop(slot.key, None) is not None:
+            self._empty_bytes -= slot.size
 
-    def keep(self, kept: Kept) -> bool:
+    def insert(self, entry: CacheEntry) -> bool:
         """
         Store an entry, replacing the same variant. Return False if there is not enough memory.
         """
-        place = kept.place = self.place(kept.place.key)  # The original may have been evicted.
-        for other in [each for each in place.answers if _same(each, kept)]:
-            self.drop(other)
-        if len(place.answers) >= VARIANTS_MAX:
-            self.drop(next((each for each in place.answers if not each.used), place.answers[0]))
-        if not self.hold(kept.size):
+        slot = entry.slot = self.get_slot(entry.slot.key)  # The original may have been evicted.
+        for other in [each for each in slot.entries if _is_replaced_by(each, entry)]:
+            self.remove(other)
+        if len(slot.entries) >= VARIANTS_MAX:
+            self.remove(next((each for each in slot.entries if not each.used), slot.entries[0]))
+        if not self.reserve(entry.size):
             return False
-        place.answers.append(kept)
-        place.varies = place.varies or bool(kept.names)
-        kept.counted = True
-        self._order[kept] = None
-        self._fill(place)
+        slot.entries.append(entry)
+        slot.varies = slot.varies or bool(entry.vary)
+        entry.counted = True
+        self._order[entry] = None
+        self._unmark_empty(slot)
         return True
 
-    def drop(self, kept: Kept) -> None:
+    def remove(self, entry: CacheEntry) -> None:
         """Remove an entry from the cache. Its memory stays counted while it has readers."""
-        if kept in self._order:
-            del self._order[kept]
-            self._uncount(kept)
-            kept.place.answers.remove(kept)
-            self.settle(kept.place)
+        if entry in self._order:
+            del self._order[entry]
+            self._release_if_unused(entry)
+            entry.slot.entries.remove(entry)
+            self.release_slot(entry.slot)
 
-    def hold(self, octets: int) -> bool:
-        """Reserve `octets` bytes, evicting entries if necessary. Return False on failure."""
-        if octets > self.bytes_max:
+    def reserve(self, size: int) -> bool:
+        """Reserve `size` bytes, evicting entries if necessary. Return False on failure."""
+        if size > self.bytes_max:
             return False
-        if self.bytes + octets > self.bytes_max and not self.reclaim():
+        if self.bytes + size > self.bytes_max and not self.evict_stalled():
             return False  # An eviction would hand the rest of the cache to slow readers too.
         turns = 2 * len(self._order)
-        while self.bytes + octets > self.bytes_max and turns and self._order:
+        while self.bytes + size > self.bytes_max and turns and self._order:
             turns -= 1
             oldest = next(iter(self._order))
             if oldest.used or oldest.readers:
@@ -149,47 +163,47 @@ class CacheStore:
                 self._order.move_to_end(oldest)
             else:
                 self.evicted += 1
-                self.drop(oldest)
-        if self.bytes + octets > self.bytes_max:
+                self.remove(oldest)
+        if self.bytes + size > self.bytes_max:
             return False
-        self.bytes += octets
+        self.bytes += size
         return True
 
-    def protects(self, more: int) -> bool:
-        """Whether `more` pinned bytes would stay within the protected share."""
-        return self.pinned + more <= self.bytes_max // 2
+    def can_protect(self, size: int) -> bool:
+        """Whether `size` pinned bytes would stay within the protected share."""
+        return self.pinned + size <= self.bytes_max // 2
 
     @property
     def overpinned(self) -> bool:
         """Whether readers leave less than a quarter of the memory for other entries."""
         return self.pinned > self.bytes_max * 3 // 4
 
-    def pin(self, kept: Kept, reader: Reader) -> None:
+    def pin(self, entry: CacheEntry, reader: EntryReader) -> None:
         """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
-        if not kept.readers:
-            if not self.protects(kept.size):
-                self._unprotected[kept] = None
-            self.pinned += kept.size
-            if not kept.counted:  # It could not be stored, but it occupies memory all the same.
-                kept.counted = True
-                self.bytes += kept.size
+        if not entry.readers:
+            if not self.can_protect(entry.size):
+                self._unprotected[entry] = None
+            self.pinned += entry.size
+            if not entry.counted:  # It could not be stored, but it occupies memory all the same.
+                entry.counted = True
+                self.bytes += entry.size
             # Replacing one stalled reader with another is not progress.
             now = monotonic()
-            if now - kept.abandoned > STALLED_S:
-                kept.progressed = now
-        kept.readers[reader] = None
+            if now - entry.abandoned_at > STALLED_S:
+                entry.progressed_at = now
+        entry.readers[reader] = None
 
-    def unpin(self, kept: Kept, reader: Reader) -> None:
+    def unpin(self, entry: CacheEntry, reader: EntryReader) -> None:
         """Release a reader's pin, if it still has one."""
-        if reader not in kept.readers:
+        if reader not in entry.readers:
             return
-        del kept.readers[reader]
-        if not kept.readers:
-            self.pinned -= kept.size
-            self._unprotected.pop(kept, None)
-            self._uncount(kept)
+        del entry.readers[reader]
+        if not entry.readers:
+            self.pinned -= entry.size
+            self._unprotected.pop(entry, None)
+            self._release_if_unused(entry)
 
-    def reclaim(self) -> bool:
+    def evict_stalled(self) -> bool:
         """
         While the cache is `overpinned`, evict unprotected entries whose readers have all stalled.
 
@@ -199,31 +213,31 @@ class CacheStore:
         for _ in range(min(len(self._unprotected), RECLAIM_SCAN_MAX)):
             if not self.overpinned:
                 break
-            kept = next(iter(self._unprotected))
-            if now - kept.progressed < STALLED_S:
-                self._unprotected.move_to_end(kept)
+            entry = next(iter(self._unprotected))
+            if now - entry.progressed_at < STALLED_S:
+                self._unprotected.move_to_end(entry)
                 continue
-            for reader in tuple(kept.readers):
+            for reader in tuple(entry.readers):
                 reader.abort()
-            self.evicted += kept in self._order
-            self.drop(kept)
+            self.evicted += entry in self._order
+            self.remove(entry)
         return not self.overpinned
 
-    def _uncount(self, kept: Kept) -> None:
+    def _release_if_unused(self, entry: CacheEntry) -> None:
         """Stop counting an entry's memory once it is neither stored nor being read."""
-        if kept.counted and not kept.readers and kept not in self._order:
-            kept.counted = False
-            self.bytes -= kept.size
+        if entry.counted and not entry.readers and entry not in self._order:
+            entry.counted = False
+            self.bytes -= entry.size
 
-    def limit(self, octets: int) -> None:
+    def set_limit(self, size: int) -> None:
         """Set the memory limit in bytes, and evict entries that exceed it."""
-        self.bytes_max = octets
-        while self.bytes > octets and self._order:
-            self.drop(next(iter(self._order)))
+        self.bytes_max = size
+        while self.bytes > size and self._order:
+            self.remove(next(iter(self._order)))
 
 
-def _same(one: Kept, other: Kept) -> bool:
+def _is_replaced_by(one: CacheEntry, other: CacheEntry) -> bool:
     """Whether the new entry `other` replaces `one`: the same variant, for the same audience."""
-    return (one.names, one.values) == (other.names, other.values) and (
-        one.teller == other.teller or one.terms.for_all
+    return (one.vary, one.variant) == (other.vary, other.variant) and (
+        one.identity == other.identity or one.freshness.public
     )

@@ -10,13 +10,13 @@ from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 BLOCKED: Final = "denied"  # the outcome in the access log
-SAID: Final = "this client address is temporarily blocked"
+BLOCKED_MESSAGE: Final = "this client address is temporarily blocked"
 
 
-class Client(Protocol):
+class BlockableClient(Protocol):
     """An HTTP/1 or HTTP/2 client connection."""
 
     @property
@@ -24,30 +24,30 @@ class Client(Protocol):
         """The client's address."""
 
     @property
-    def exchanges(self) -> Sequence[RunningExchange]:
+    def exchanges(self) -> Sequence[ExchangeInterface]:
         """The in-flight requests on this connection."""
 
-    def kill(self, end: str) -> None:
-        """Close the connection immediately, logging `end` as the outcome of its requests."""
+    def kill(self, outcome: str) -> None:
+        """Close the connection immediately, logging `outcome` as the outcome of its requests."""
 
 
-def is_blocked(client: Client, blocked: Networks, trust: Networks | None) -> bool:
+def is_blocked(client: BlockableClient, blocked: Networks, trust: Networks | None) -> bool:
     """Whether the peer is blocked. Trusted proxies are exempt, because they carry many clients."""
     address = client.peer
     return address in blocked and not (trust and address in trust)
 
 
-def cut_blocked(client: Client, blocked: Networks, trust: Networks | None) -> None:
+def abort_if_blocked(client: BlockableClient, blocked: Networks, trust: Networks | None) -> None:
     """Abort the in-flight requests of newly blocked clients, or a flood could last for hours."""
     if is_blocked(client, blocked, trust):
         client.kill(BLOCKED)
         return
     for exchange in client.exchanges:
         if exchange.client_info.address in blocked:
-            exchange.end_early(Reply(403, BLOCKED, SAID))
+            exchange.end_early(Reply(403, BLOCKED, BLOCKED_MESSAGE))
 
 
-class Blocks:
+class Blocklist:
     """
     The active blocks and their expiry times.
 
@@ -55,21 +55,21 @@ class Blocks:
     accepted the block.
     """
 
-    __slots__ = ("_next_end", "_until", "clients")
+    __slots__ = ("_expiries", "_next_expiry", "clients")
 
     def __init__(self) -> None:
         # None if there are no blocks, so requests skip the check
         self.clients: Networks | None = None
-        self._until: Mapping[str, float] = {}
-        self._next_end = inf
+        self._expiries: Mapping[str, float] = {}
+        self._next_expiry = inf
 
-    def adopt(self, until: Mapping[str, float], now: float) -> None:
+    def replace(self, until: Mapping[str, float], now: float) -> None:
         """Replace all blocks with `until`, which maps an address or network to its expiry time."""
-        self._until = {client: end for client, end in until.items() if end > now}
-        self._next_end = min(self._until.values(), default=inf)
-        self.clients = Networks(self._until) if self._until else None
+        self._expiries = {client: end for client, end in until.items() if end > now}
+        self._next_expiry = min(self._expiries.values(), default=inf)
+        self.clients = Networks(self._expiries) if self._expiries else None
 
     def on_tick(self, now: float) -> None:
         """Remove expired blocks."""
-        if now >= self._next_end:
-            self.adopt(self._until, now)
+        if now >= self._next_expiry:
+            self.replace(self._expiries, now)

@@ -14,9 +14,9 @@ from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import BodyReader, Octets
+from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Listener
-from lb.proxy.backends.pinned import Logins
+from lb.proxy.backends.pinned import PinnedConnections
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
     from lb.proxy.clients.http1 import ClientConnection
     from lb.proxy.clients.http2 import Http2Connection
-    from lb.proxy.clients.untrusted_proxies import ProxiesInFront
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
+    from lb.proxy.exchange_interface import ExchangeInterface
     from lb.proxy.route_context import WorkerState
     from lb.proxy.sockets.tls_contexts import ServerTls
 
-SILENCE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
+BODY_PAUSE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
 RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate`
 
 
@@ -37,10 +37,10 @@ class Server(ABC):
     """The worker's server, as seen by client connections."""
 
     worker: WorkerState
-    in_front: ProxiesInFront
+    proxy_detector: UntrustedProxyDetector
 
     @abstractmethod
-    def is_unwanted(self, client: ClientConnection) -> bool:
+    def should_drop_blocked(self, client: ClientConnection) -> bool:
         """
         Whether to close a blocked client's connection without a response, to save capacity.
 
@@ -52,17 +52,17 @@ class Server(ABC):
         """Return the listener's TLS state, or None for a plaintext listener."""
 
     @abstractmethod
-    def speak_http2(
-        self, client: ClientConnection, transport: asyncio.Transport, octets: bytes = b""
+    def switch_to_http2(
+        self, client: ClientConnection, transport: asyncio.Transport, data: bytes = b""
     ) -> None:
-        """Switch a client connection to HTTP/2. `octets` are the bytes already read from it."""
+        """Switch a client connection to HTTP/2. `data` are the bytes already read from it."""
 
     @abstractmethod
     def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
         """Route a request and start handling it. Raise ClientError if it cannot be routed."""
 
     @abstractmethod
-    def answer(
+    def respond(
         self,
         client: Client,
         head: RequestHead,
@@ -73,11 +73,11 @@ class Server(ABC):
         """Send a local response without routing. `info` overrides the connection's client info."""
 
     @abstractmethod
-    def refuse(self, client: Client, reply: Reply, octets: bytes) -> None:
-        """Respond to input that is not an acceptable request. `octets` is what was received."""
+    def reject_bad_request(self, client: Client, reply: Reply, data: bytes) -> None:
+        """Respond to input that is not an acceptable request. `data` is what was received."""
 
     @abstractmethod
-    def closed(self, client: ClientConnection | Http2Connection) -> None:
+    def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
         """Handle the closing of a client connection."""
 
 
@@ -89,17 +89,24 @@ class Client(ABC):
     """
 
     __slots__ = (
-        "_awaits_silence", "_due", "clogged", "deadline", "exchange", "info", "listener", "logins",
+        "_rate_deadline",
+        "_watching_pause",
+        "deadline",
+        "exchange",
+        "info",
+        "listener",
+        "pinned",
+        "write_paused",
     )  # fmt: skip
 
     listener: Listener  # A reload may replace it between two requests.
     info: ClientInfo  # the connection's peer, regardless of forwarding headers
-    exchange: RunningExchange | None
-    clogged: bool  # Writing is paused because the client reads too slowly.
-    logins: Logins | None  # backend connections on which this client has authenticated
+    exchange: ExchangeInterface | None
+    write_paused: bool  # Writing is paused because the client reads too slowly.
+    pinned: PinnedConnections | None  # backend connections on which this client has authenticated
     deadline: float
-    _awaits_silence: bool  # Call the exchange's `client_silent` if the body pauses.
-    _due: float  # monotonic time at which the body falls below `limits.body_rate`
+    _watching_pause: bool  # Call the exchange's `on_client_pause` if the body pauses.
+    _rate_deadline: float  # monotonic time at which the body falls below `limits.body_rate`
 
     @property
     @abstractmethod
@@ -114,12 +121,12 @@ class Client(ABC):
 
     @abstractmethod
     def send_head(
-        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
+        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
     ) -> int:
         """Send the final response's headers and the part of its body received so far."""
 
     @abstractmethod
-    def send_data(self, payload: Octets) -> int:
+    def send_data(self, payload: BytesLike) -> int:
         """Send more of the body, or tunnel data."""
 
     @abstractmethod
@@ -131,62 +138,62 @@ class Client(ABC):
         """Send a response generated by the proxy."""
 
     @abstractmethod
-    def send_switch(self, head: ResponseHead) -> int:
+    def send_upgrade(self, head: ResponseHead) -> int:
         """Send 101 Switching Protocols. Everything sent afterwards is tunnel data."""
 
     @property
-    def reads_ahead(self) -> bool:
+    def can_read_ahead(self) -> bool:
         """Whether there is memory to read the response far ahead of the client."""
         return True
 
-    def bare_transport(self) -> asyncio.Transport | None:
+    def splice_target(self) -> asyncio.Transport | None:
         """Return the transport for zero-copy writes of the body, or None if not possible now."""
         return None
 
     @abstractmethod
-    def keep_alive(self) -> None:
+    def enable_tcp_keepalive(self) -> None:
         """Enable TCP keepalive, to detect a client that disappears without closing."""
 
     @abstractmethod
-    def end_after_this(self) -> None:
+    def close_after_response(self) -> None:
         """Make this the connection's last request."""
 
     @abstractmethod
-    def finished(self, now: float) -> None:
+    def on_request_done(self, now: float) -> None:
         """Handle the end of the exchange: continue with the next request, or close."""
 
     @abstractmethod
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort, so that the client cannot mistake a truncated response for a complete one."""
 
     # The request body.
 
     @abstractmethod
-    def give_early(self) -> None:
+    def deliver_early_body(self) -> None:
         """Deliver the body bytes that arrived with the headers, so both are sent together."""
 
     @abstractmethod
-    def hold(self) -> None:
+    def pause_reading(self) -> None:
         """Pause reading the request body."""
 
     @abstractmethod
-    def release(self) -> None:
+    def resume_reading(self) -> None:
         """Resume reading the request body."""
 
     @abstractmethod
-    def invite(self) -> None:
+    def send_continue(self) -> None:
         """Send our own 100 Continue, because the client may be waiting for one."""
 
     @abstractmethod
-    def invited(self) -> None:
+    def on_continue_sent(self) -> None:
         """Start the body timeouts, now that the client has been sent 100 Continue."""
 
     @abstractmethod
-    def await_silence(self) -> None:
-        """Call the exchange's `client_silent` if the body pauses for `SILENCE_S`."""
+    def watch_body_pause(self) -> None:
+        """Call the exchange's `on_client_pause` if the body pauses for `BODY_PAUSE_S`."""
 
     @abstractmethod
-    def switch(self) -> None:
+    def start_tunnel(self) -> None:
         """Treat all further input as tunnel data."""
 
     # Client identity and limit metrics.
@@ -196,52 +203,55 @@ class Client(ABC):
         """Return the PROXY header that reports the client `address` to a backend."""
 
     @abstractmethod
-    def met_limit(self, limit: str) -> None:
+    def count_limit_hit(self, limit: str) -> None:
         """Count a rejection by a limit. `limit` is its config key under `limits`."""
 
-    def reply_to(self, error: ClientError) -> Reply:
+    def error_reply(self, error: ClientError) -> Reply:
         """Return the response for a rejected request, and count the limit it exceeded, if any."""
-        end = "too_large" if error.status in (413, 414, 431) else "client_error"
+        outcome = "too_large" if error.status in (413, 414, 431) else "client_error"
         hint = f" ({error.hint})" if error.hint else ""
         if error.hint.startswith("limits."):
-            hint = f" ({self.setting(error.hint)})"
-            self.met_limit(error.hint.removeprefix("limits."))
-        return Reply(error.status, end, error.message + hint)
+            hint = f" ({self.config_key(error.hint)})"
+            self.count_limit_hit(error.hint.removeprefix("limits."))
+        return Reply(error.status, outcome, error.message + hint)
 
     @abstractmethod
-    def _may_stall(self) -> float:
+    def _stall_timeout(self) -> float:
         """Return how long the client may pause in a request body, in seconds."""
 
     def _stall_deadline(self) -> float:
-        return monotonic() + (SILENCE_S if self._awaits_silence else self._may_stall())
+        return monotonic() + (BODY_PAUSE_S if self._watching_pause else self._stall_timeout())
 
-    def _await_body(self) -> None:
+    def _start_body_timers(self) -> None:
         """Start the stall timeout and the minimum rate check for the request body."""
         self.deadline = self._stall_deadline()
         if self.listener.limits.body_rate and self.deadline != NEVER:
-            self._due = monotonic() + RATE_GRACE_S
-            self.deadline = min(self.deadline, self._due)
+            self._rate_deadline = monotonic() + RATE_GRACE_S
+            self.deadline = min(self.deadline, self._rate_deadline)
         else:
-            self._due = NEVER
+            self._rate_deadline = NEVER
 
-    def _keep_pace(self, octets: int) -> None:
+    def _extend_rate_deadline(self, size: int) -> None:
         """Extend the rate deadline for the bytes received, to at most `RATE_GRACE_S` from now."""
-        earned = self._due + octets / self.listener.limits.body_rate
-        self._due = min(earned, monotonic() + RATE_GRACE_S)
-        self.deadline = min(self.deadline, self._due)
+        earned = self._rate_deadline + size / self.listener.limits.body_rate
+        self._rate_deadline = min(earned, monotonic() + RATE_GRACE_S)
+        self.deadline = min(self.deadline, self._rate_deadline)
 
-    def give_up_body(self, exchange: RunningExchange, now: float) -> None:
+    def fail_slow_body(self, exchange: ExchangeInterface, now: float) -> None:
         """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
-        if now >= self._due:
-            self.met_limit("body_rate")
+        if now >= self._rate_deadline:
+            self.count_limit_hit("body_rate")
             detail = (
-                f"the request body is arriving more slowly than {self.setting('limits.body_rate')}"
+                "the request body is arriving more slowly than "
+                f"{self.config_key('limits.body_rate')}"
             )
-            exchange.client_stalled("client_slow", detail)
+            exchange.on_client_timeout("client_slow", detail)
         else:
-            detail = f"{self.setting('timeouts.stall')} expired while waiting for the request body"
-            exchange.client_stalled("client_timeout", detail)
+            detail = (
+                f"{self.config_key('timeouts.stall')} expired while waiting for the request body"
+            )
+            exchange.on_client_timeout("client_timeout", detail)
 
-    def setting(self, key: str) -> str:
+    def config_key(self, key: str) -> str:
         """Return the full config key for a setting of the client's listener."""
         return f"listener.{self.listener.name}.{key}"

@@ -18,24 +18,24 @@ if TYPE_CHECKING:
 
     AnyClient: TypeAlias = ClientConnection | Http2Connection
 
-STAY: Final = 0.5  # fraction of the drain period before the first connection is closed
-LEFT: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes
+CLOSE_START: Final = 0.5  # fraction of the drain period before the first connection is closed
+CLOSE_END: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes
 
 
-def may_stay(most: int, share: float) -> int:
-    """Return how many of `most` connections may remain after `share` of the drain period."""
-    return int(most * min(1.0, max(0.0, (LEFT - share) / (LEFT - STAY))))
+def connections_allowed(peak: int, progress: float) -> int:
+    """Return how many of `peak` connections may remain after `progress` of the drain period."""
+    return int(peak * min(1.0, max(0.0, (CLOSE_END - progress) / (CLOSE_END - CLOSE_START))))
 
 
-class Parting:
+class ConnectionDrainer:
     """Closes idle connections within `idle` seconds, and tunnels within `tunnels` seconds."""
 
     def __init__(self, now: float, idle: float, tunnels: float) -> None:
-        self._began = now
-        self._idle, self._tunnels = idle, tunnels
-        self._most_idle = self._most_tunnels = 0  # peak counts so far
+        self._started = now
+        self._idle_s, self._tunnels_s = idle, tunnels
+        self._peak_idle = self._peak_tunnels = 0  # peak counts so far
 
-    def go_on(self, clients: Collection[AnyClient], now: float) -> None:
+    def close_due_connections(self, clients: Collection[AnyClient], now: float) -> None:
         """Close the connections that are due at `now` (monotonic time)."""
         idle: list[AnyClient] = []
         tunnels: list[AnyClient] = []
@@ -43,16 +43,16 @@ class Parting:
             client.drain()
             if client.idle:
                 idle.append(client)
-            elif any(each.tunnels for each in client.exchanges):
+            elif any(each.is_tunnel for each in client.exchanges):
                 tunnels.append(client)
-        self._most_idle = max(self._most_idle, len(idle))
-        self._most_tunnels = max(self._most_tunnels, len(tunnels))
-        passed = now - self._began
-        surplus = len(idle) - may_stay(self._most_idle, passed / self._idle)
+        self._peak_idle = max(self._peak_idle, len(idle))
+        self._peak_tunnels = max(self._peak_tunnels, len(tunnels))
+        elapsed = now - self._started
+        surplus = len(idle) - connections_allowed(self._peak_idle, elapsed / self._idle_s)
         # Close the longest idle first. A recently active client is likely to send another request,
         # and can then be told to reconnect in the response.
         for client in nsmallest(surplus, idle, key=lambda each: each.deadline):
-            client.leave()
-        surplus = len(tunnels) - may_stay(self._most_tunnels, passed / self._tunnels)
+            client.close_when_idle()
+        surplus = len(tunnels) - connections_allowed(self._peak_tunnels, elapsed / self._tunnels_s)
         for client in tunnels[:surplus]:
             client.kill("shutdown")

@@ -13,12 +13,14 @@ if TYPE_CHECKING:
     from lb.proxy.clients.http1 import ClientConnection
 
 # The read buffer shared by all such clients. Its content is copied out before the next read.
-READ: Final = memoryview(bytearray(256 * 1024))
-HEAD: Final = READ[: 4 * 1024]
+READ_BUFFER: Final = memoryview(bytearray(256 * 1024))
+HEAD_BUFFER: Final = READ_BUFFER[: 4 * 1024]
 
 
-class HeadFirst:
-    """A buffered protocol that limits the first read of each request to the size of `HEAD`."""
+class HeadFirstReader:
+    """
+    A buffered protocol that limits the first read of each request to the size of `HEAD_BUFFER`.
+    """
 
     __slots__ = ("_client", "connection_lost", "eof_received", "pause_writing", "resume_writing")
 
@@ -30,9 +32,9 @@ class HeadFirst:
         self.resume_writing: Callable[[], None] = client.resume_writing
 
     def get_buffer(self, hint: int) -> memoryview:
-        return HEAD if self._client.idle else READ
+        return HEAD_BUFFER if self._client.idle else READ_BUFFER
 
-    def buffer_updated(self, octets: int) -> None:
-        self._client.data_received(bytes(READ[:octets]))
-        if octets == len(HEAD):  # The read filled the buffer, so more is probably waiting.
-            self._client.pass_on()
+    def buffer_updated(self, nbytes: int) -> None:
+        self._client.data_received(bytes(READ_BUFFER[:nbytes]))
+        if nbytes == len(HEAD_BUFFER):  # The read filled the buffer, so more is probably waiting.
+            self._client.splice_body()

@@ -25,53 +25,58 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http.client_info import direct
+from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.fast_parser import begun_request, read_request
+from lb.http1.fast_parser import parse_request, try_fast_request
 from lb.http1.forwarding import (
     CHUNKED,
     CONTINUE,
-    announced,
-    interim_head,
-    last_chunk,
-    ready_head,
+    encode_head_cached,
+    encode_interim_head,
+    encode_last_chunk,
+    encode_response_head,
+    encode_upgrade_head,
     response_framing,
-    response_head,
-    switching_head,
+    trailer_header_line,
 )
 from lb.http1.framing import (
     BodyReader,
-    CloseBody,
+    BytesLike,
+    CloseDelimitedBody,
     FramingError,
     LengthBody,
-    Octets,
-    chunk,
-    request_body,
+    encode_chunk,
+    request_body_reader,
 )
-from lb.http1.parser import END_OF_HEAD, HEAD_REMEMBERED_MAX
-from lb.http1.start_lines import judge_request_begun
+from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX
+from lb.http1.start_lines import validate_partial_request
 from lb.http2.translate import PREFACE
 from lb.model import Listener
-from lb.net.proxy_protocol import Ends
+from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
-from lb.proxy.bodies.splice_upload import PASSED_MIN, pass_on
-from lb.proxy.bodies.tunnel import keep_alive
-from lb.proxy.clients.addresses import GONE, address_of, info_of, proxy_header_of
+from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_available
+from lb.proxy.bodies.tunnel import set_tcp_keepalive
+from lb.proxy.clients.addresses import (
+    UNKNOWN_ADDRESS,
+    build_client_info,
+    build_proxy_header,
+    peer_address,
+)
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
-from lb.proxy.clients.connection_limits import TURNED_AWAY_MAX, ConnectionLimits
-from lb.proxy.clients.head_reader import HeadFirst
-from lb.proxy.exchange_interface import RunningExchange
+from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionLimits
+from lb.proxy.clients.head_reader import HeadFirstReader
+from lb.proxy.exchange_interface import ExchangeInterface
 from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
-from lb.proxy.sockets.deadlines import NEVER, Watched
+from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.send_progress import (
-    FIRST_LOOK_S,
+    FIRST_CHECK_S,
+    QUICKACK_BODY_MAX,
     UNKNOWN,
-    WAITING_BODY_MAX,
-    acknowledge,
-    moves,
-    unacknowledged,
+    has_progressed,
+    send_quickack,
+    unacked_bytes,
 )
 from lb.proxy.sockets.tls import TlsTransport
 
@@ -79,11 +84,11 @@ JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writ
 REQUESTS_MAX: Final = 1000  # per connection
 LINGER_S = 2.0  # a lingering close ends after this long without input
 LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent everything
-LOOK_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
+DISCONNECT_POLL_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
-_RESET: Final = struct.pack("ii", 1, 0)
-_NOTHING: Final[Octets] = b""
-_UNKNOWN: Final = direct("")
+_LINGER_RST: Final = struct.pack("ii", 1, 0)
+_EMPTY: Final[BytesLike] = b""
+_NO_CLIENT_INFO: Final = direct_client("")
 
 
 class RequestPhase(Enum):
@@ -92,7 +97,7 @@ class RequestPhase(Enum):
     IDLE = "idle"  # the start of a request
     HEAD = "head"  # more of the request headers
     BODY = "body"
-    AHEAD = "ahead"  # pipelined requests, which must wait
+    PIPELINED = "ahead"  # pipelined requests, which must wait
     LINGER = "linger"  # discarded during a lingering close
     CLOSED = "closed"
 
@@ -101,7 +106,7 @@ class RequestPhase(Enum):
 _IDLE: Final = RequestPhase.IDLE
 _HEAD: Final = RequestPhase.HEAD
 _BODY: Final = RequestPhase.BODY
-_AHEAD: Final = RequestPhase.AHEAD
+_PIPELINED: Final = RequestPhase.PIPELINED
 _LINGER: Final = RequestPhase.LINGER
 _CLOSED: Final = RequestPhase.CLOSED
 
@@ -110,11 +115,37 @@ class ClientConnection(Client):
     """The asyncio protocol for one client socket. It uses only callbacks and never awaits."""
 
     __slots__ = (
-        "_body", "_buffer", "_carried", "_chunked", "_early", "_fields_max", "_half_closed",
-        "_head", "_head_started", "_header_bytes", "_held", "_idle_s", "_last", "_line_max",
-        "_linger_until", "_passes", "_phase", "_response_body", "_scanned", "_server", "_transport",
-        "_unread", "_worker", "address", "connection_limits", "draining", "ends", "network",
-        "refusal", "write", "write_all",
+        "_body",
+        "_buffer",
+        "_chunked",
+        "_early_body",
+        "_fields_max",
+        "_half_closed",
+        "_head",
+        "_head_started",
+        "_header_bytes",
+        "_idle_s",
+        "_last_request",
+        "_line_max",
+        "_linger_until",
+        "_phase",
+        "_read_paused",
+        "_request_count",
+        "_response_body",
+        "_scanned",
+        "_server",
+        "_splice_enabled",
+        "_transport",
+        "_unacked",
+        "_worker",
+        "address",
+        "connection_limits",
+        "draining",
+        "network",
+        "proxy_addresses",
+        "rejection",
+        "write",
+        "write_all",
     )  # fmt: skip
 
     connection_limits: ConnectionLimits
@@ -123,53 +154,58 @@ class ClientConnection(Client):
         self._server = server
         self._worker = server.worker
         self.address = address  # the listen address, as written in the config
-        self.adopt(listener)
+        self.set_listener(listener)
         self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
         self._phase = _IDLE
         self._buffer = b""
         self._scanned = 0  # buffer bytes already searched for the end of the headers
         self._head_started = 0.0
         self._body: BodyReader | None = None
-        self._early: Octets = b""  # body bytes that arrived with the headers
+        self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._passes = False  # The client has sent a large body, so `HeadFirst` reads from it.
-        self._held = False  # The exchange paused reading because the backend is slow.
-        self._awaits_silence = False
+        self._splice_enabled = (
+            False  # The client has sent a large body, so `HeadFirstReader` reads from it.
+        )
+        self._read_paused = False  # The exchange paused reading because the backend is slow.
+        self._watching_pause = False
         self._linger_until = NEVER
-        self._due = NEVER
-        self._unread = UNKNOWN  # unacknowledged bytes at the last progress check
-        self.info = _UNKNOWN
-        self._carried = 0  # requests so far
-        self._last = False  # No request follows the current one.
+        self._rate_deadline = NEVER
+        self._unacked = UNKNOWN  # unacknowledged bytes at the last progress check
+        self.info = _NO_CLIENT_INFO
+        self._request_count = 0  # requests so far
+        self._last_request = False  # No request follows the current one.
         self._chunked = False  # The response body uses chunked encoding.
         self._response_body: BodyReader | None = None  # set if its trailers are forwarded
-        self.clogged = False  # Writing is paused. A new exchange checks this first.
+        self.write_paused = False  # Writing is paused. A new exchange checks this first.
         self.draining = False
-        self.refusal: Reply | None = None  # if over a limit, the response to send before closing
-        self.ends: Ends | None = None  # addresses from the PROXY header
+        self.rejection: Reply | None = None  # if over a limit, the response to send before closing
+        self.proxy_addresses: ProxyAddresses | None = None  # addresses from the PROXY header
         self.network = ""  # the key for `limits.connections_per_client`, or "" if not counted
         self.exchange = None
-        self.logins = None
+        self.pinned = None
         self.deadline = NEVER
 
     @property
     def peer(self) -> str:
         """The client's address, which is available even before the TLS handshake completes."""
-        if self.info is not _UNKNOWN:
+        if self.info is not _NO_CLIENT_INFO:
             return self.info.address
-        made = self._transport is not None and self._transport.get_extra_info("socket")
-        return address_of(self._transport) if made else GONE
+        connected = self._transport is not None and self._transport.get_extra_info("socket")
+        return peer_address(self._transport) if connected else UNKNOWN_ADDRESS
 
     @property
-    def exchanges(self) -> tuple[RunningExchange, ...]:
+    def exchanges(self) -> tuple[ExchangeInterface, ...]:
         """The in-flight request, if there is one."""
         return () if self.exchange is None else (self.exchange,)
 
     @property
-    def keeps(self) -> bool:
+    def can_keep_alive(self) -> bool:
         """Whether the connection can be kept alive after the current request."""
         return not (
-            self._last or self.draining or self._half_closed or self._phase is _BODY  # unread body
+            self._last_request
+            or self.draining
+            or self._half_closed
+            or self._phase is _BODY  # unread body
         )
 
     @property
@@ -178,14 +214,14 @@ class ClientConnection(Client):
         return self._phase is _IDLE
 
     @property
-    def silent(self) -> bool:
+    def awaiting_request(self) -> bool:
         """Whether the connection is only waiting for complete request headers."""
-        return self._phase in (_IDLE, _HEAD) and not self.clogged
+        return self._phase in (_IDLE, _HEAD) and not self.write_paused
 
     @property
-    def has_asked(self) -> bool:
+    def has_sent_request(self) -> bool:
         """Whether the client has sent at least one request."""
-        return self._carried > 0
+        return self._request_count > 0
 
     @property
     def trailers(self) -> bytes:
@@ -195,92 +231,92 @@ class ClientConnection(Client):
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         # get_extra_info() costs as much as parsing ten headers, so skip it for a plain socket. For
-        # TLS, `approach` has already set the transport.
+        # TLS, `set_transport` has already set the transport.
         tls = None if self._transport is None else transport.get_extra_info("tls")
         self._transport = transport
         if self._phase is _CLOSED:  # `kill` was called first.
             transport.abort()
             return
-        self.info = info_of(transport, self.ends, tls)
-        if self._server.is_unwanted(self):
+        self.info = build_client_info(transport, self.proxy_addresses, tls)
+        if self._server.should_drop_blocked(self):
             self.kill(BLOCKED)
             return
         if tls is not None and tls.protocol == HTTP2:
-            self._server.speak_http2(self, transport)
+            self._server.switch_to_http2(self, transport)
             return
-        self.write: Callable[[Octets], None] = transport.write
-        self.write_all: Callable[[list[Octets]], None] = transport.writelines
+        self.write: Callable[[BytesLike], None] = transport.write
+        self.write_all: Callable[[list[BytesLike]], None] = transport.writelines
         transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
         self.deadline = monotonic() + self.listener.timeouts.idle
         self._worker.deadlines.watch(self)
-        if self.refusal is not None and self.connection_limits.turned_away > TURNED_AWAY_MAX:
+        if self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX:
             transport.abort()
-        elif self.refusal is not None:
-            self._refuse(self.refusal)
+        elif self.rejection is not None:
+            self._reject_request(self.rejection)
 
     def data_received(self, data: bytes) -> None:
         phase = self._phase
         if phase is _BODY:
-            self._take_body(data)
+            self._process_body(data)
         elif phase is _LINGER:
-            if self._unread == UNKNOWN:  # Otherwise the deadline is the client's time to read.
+            if self._unacked == UNKNOWN:  # Otherwise the deadline is the client's time to read.
                 self.deadline = min(self._linger_until, monotonic() + LINGER_S)
         elif phase is not _CLOSED:
             self._buffer = self._buffer + data if self._buffer else data
-            if phase is _AHEAD or self.clogged:
-                self._pause()
+            if phase is _PIPELINED or self.write_paused:
+                self._pause_transport()
             else:
-                self._take_head()
+                self._process_head()
 
     def eof_received(self) -> bool:
         phase = self._phase
-        if phase is _AHEAD:
+        if phase is _PIPELINED:
             # The client has either disconnected, or half-closed (like `nc -N`) and still wants the
             # response.
             self._half_closed = True
             if self._is_queued():
-                self._lose_exchange()
+                self._abort_exchange()
                 return False
-            if not self.clogged:
+            if not self.write_paused:
                 # Most half-closed clients have their response by then.
-                self.deadline = monotonic() + LOOK_S
+                self.deadline = monotonic() + DISCONNECT_POLL_S
             return True
-        if phase is _BODY and self.exchange is not None and self.exchange.tunnels:
-            self.exchange.client_ended()
+        if phase is _BODY and self.exchange is not None and self.exchange.is_tunnel:
+            self.exchange.on_tunnel_client_eof()
             return True
         if phase is _BODY:
-            self._lose_exchange()
+            self._abort_exchange()
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
         self._phase = _CLOSED
         self.deadline = NEVER
-        self._worker.deadlines.forget(self)
-        self._server.closed(self)
-        self._lose_exchange()
-        if self.logins is not None:
-            self.logins.close()
+        self._worker.deadlines.unwatch(self)
+        self._server.on_connection_closed(self)
+        self._abort_exchange()
+        if self.pinned is not None:
+            self.pinned.close()
 
     def pause_writing(self) -> None:
-        self.clogged = True
-        self._unread = UNKNOWN
+        self.write_paused = True
+        self._unacked = UNKNOWN
         if self._phase not in (_LINGER, _CLOSED):
-            self.deadline = monotonic() + FIRST_LOOK_S
+            self.deadline = monotonic() + FIRST_CHECK_S
         if self.exchange is not None:
             self.exchange.pause_response()
 
     def resume_writing(self) -> None:
-        self.clogged = False
+        self.write_paused = False
         phase = self._phase
         if phase is _IDLE:
             self.deadline = monotonic() + self.listener.timeouts.idle
             if self._buffer:
-                self._worker.loop.call_soon(self._go_on)
-        elif phase in (_AHEAD, _BODY):
-            if phase is _BODY and not self._held:
-                self._await_body()
+                self._worker.loop.call_soon(self._next_pipelined_request)
+        elif phase in (_PIPELINED, _BODY):
+            if phase is _BODY and not self._read_paused:
+                self._start_body_timers()
             else:
-                self.deadline = monotonic() + LOOK_S
+                self.deadline = monotonic() + DISCONNECT_POLL_S
         if self.exchange is not None:
             self.exchange.resume_response()
 
@@ -288,37 +324,39 @@ class ClientConnection(Client):
         """Handle an expired deadline. Which timeout it was depends on the phase."""
         phase = self._phase
         self.deadline = NEVER
-        if self.clogged or phase in (_LINGER, _CLOSED):
-            self._cut_unless_it_reads(now)
+        if self.write_paused or phase in (_LINGER, _CLOSED):
+            self._abort_if_stalled(now)
         elif phase is _HEAD:
-            self._refuse(Reply(408, "client_timeout", self.setting("timeouts.header") + " expired"))
+            self._reject_request(
+                Reply(408, "client_timeout", self.config_key("timeouts.header") + " expired")
+            )
         elif phase is _IDLE:
-            self.deadline = now + LOOK_S
-            self.leave()
-        elif phase is _AHEAD or self._held:
-            self._look(now)
-        elif self._awaits_silence and self.exchange is not None:
-            self.invited()
-            self.exchange.client_silent()
+            self.deadline = now + DISCONNECT_POLL_S
+            self.close_when_idle()
+        elif phase is _PIPELINED or self._read_paused:
+            self._poll_disconnect(now)
+        elif self._watching_pause and self.exchange is not None:
+            self.on_continue_sent()
+            self.exchange.on_client_pause()
         elif self.exchange is not None:
-            self.give_up_body(self.exchange, now)
+            self.fail_slow_body(self.exchange, now)
 
     # Called by the exchange: the response.
 
     def send_interim(self, head: ResponseHead) -> int:
-        data = interim_head(head.text, head.fields)
+        data = encode_interim_head(head.text, head.fields)
         self.write(data)
         return len(data)
 
     def send_head(
-        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
+        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
     ) -> int:
         fields = head.fields
         framed = body is None or fields.length >= 0
-        if not head.octets and framed and request.minor and self.keeps:
+        if not head.raw and framed and request.minor and self.can_keep_alive:
             self._chunked = False
-            return self._send_ready(ready_head(head, self._worker.date), payload)
-        open_ended = body is not None and body.open_ended
+            return self._write_head_and_body(encode_head_cached(head, self._worker.date), payload)
+        open_ended = body is not None and body.until_close
         framing = response_framing(head.status, fields, request.minor, open_ended)
         self._chunked = False
         if body is not None:
@@ -327,22 +365,22 @@ class ClientConnection(Client):
                 self._response_body = None
                 if fields.trailer or request.fields.te:
                     self._response_body = body
-                    framing += announced(fields.trailer)
+                    framing += trailer_header_line(fields.trailer)
             elif not framing:
-                self._last = True  # Closing the connection marks the end of the body.
-        close = self._last = not self.keeps
+                self._last_request = True  # Closing the connection marks the end of the body.
+        close = self._last_request = not self.can_keep_alive
         if self._chunked and payload:
-            payload = chunk(payload)
-        apart = len(payload) > JOIN_BYTES_MAX
-        data = response_head(
-            head.text, fields, framing, self._worker.date, b"" if apart else payload, close=close
+            payload = encode_chunk(payload)
+        separate = len(payload) > JOIN_BYTES_MAX
+        data = encode_response_head(
+            head.text, fields, framing, self._worker.date, b"" if separate else payload, close=close
         )
-        if apart:
-            return self._send_ready(data, payload)
+        if separate:
+            return self._write_head_and_body(data, payload)
         self.write(data)
         return len(data)
 
-    def _send_ready(self, head: bytes, payload: Octets) -> int:
+    def _write_head_and_body(self, head: bytes, payload: BytesLike) -> int:
         """Send serialised response headers and the part of the body received so far."""
         if len(payload) > JOIN_BYTES_MAX:
             self.write_all([head, payload])
@@ -350,145 +388,145 @@ class ClientConnection(Client):
             self.write(b"".join((head, payload)))
         return len(head) + len(payload)
 
-    def send_data(self, payload: Octets) -> int:
+    def send_data(self, payload: BytesLike) -> int:
         if self._chunked:
-            payload = chunk(payload)
+            payload = encode_chunk(payload)
         self.write(payload)
         return len(payload)
 
-    def bare_transport(self) -> asyncio.Transport | None:
+    def splice_target(self) -> asyncio.Transport | None:
         transport = self._transport
-        waits = self.clogged or transport.is_closing() or transport.get_write_buffer_size()
-        return None if self._chunked or waits or self._is_sealed() else transport
+        busy = self.write_paused or transport.is_closing() or transport.get_write_buffer_size()
+        return None if self._chunked or busy or self._is_tls() else transport
 
     def send_end(self) -> int:
         if not self._chunked:
             return 0
         body, self._response_body = self._response_body, None
-        data = last_chunk(b"" if body is None else body.trailers)
+        data = encode_last_chunk(b"" if body is None else body.trailers)
         self.write(data)
         return len(data)
 
     def send_reply(self, reply: Reply, method: bytes) -> int:
-        close = self._last = not self.keeps
-        data = self._worker.render(reply, close=close, method=method)
+        close = self._last_request = not self.can_keep_alive
+        data = self._worker.render_reply(reply, close=close, method=method)
         self.write(data)
         return len(data)
 
-    def send_switch(self, head: ResponseHead) -> int:
+    def send_upgrade(self, head: ResponseHead) -> int:
         self._chunked = False
-        self._last = True
-        data = switching_head(head.text, head.fields)
+        self._last_request = True
+        data = encode_upgrade_head(head.text, head.fields)
         self.write(data)
         return len(data)
 
-    def keep_alive(self) -> None:
-        keep_alive(self._transport)
+    def enable_tcp_keepalive(self) -> None:
+        set_tcp_keepalive(self._transport)
 
-    def end_after_this(self) -> None:
-        self._last = True
+    def close_after_response(self) -> None:
+        self._last_request = True
 
     # Called by the exchange: the request body, and the end of the exchange.
 
-    def give_early(self) -> None:
-        early, self._early = self._early, b""
+    def deliver_early_body(self) -> None:
+        early, self._early_body = self._early_body, b""
         if early and self._phase is _BODY:
-            self._take_body(early)
+            self._process_body(early)
 
-    def invite(self) -> None:
+    def send_continue(self) -> None:
         self.write(CONTINUE)
 
-    def hold(self) -> None:
-        if not self._held and self._phase is _BODY:
-            self._held = True
-            self._pause()  # The backend's timeout applies while reading is paused.
+    def pause_reading(self) -> None:
+        if not self._read_paused and self._phase is _BODY:
+            self._read_paused = True
+            self._pause_transport()  # The backend's timeout applies while reading is paused.
 
-    def release(self) -> None:
-        if self._held:
-            self._held = False
+    def resume_reading(self) -> None:
+        if self._read_paused:
+            self._read_paused = False
             self._transport.resume_reading()
-            self._await_body()
+            self._start_body_timers()
 
-    def finished(self, now: float) -> None:
+    def on_request_done(self, now: float) -> None:
         self.exchange = None
         phase = self._phase
         if phase is _CLOSED:
             return
-        if self._held:
-            self._held = False
+        if self._read_paused:
+            self._read_paused = False
             self._transport.resume_reading()
         # Otherwise the response promised keep-alive.
-        if self._last or self._half_closed or phase is _BODY:
-            self._part(gently=phase is _BODY or bool(self._buffer))
-            if isinstance(self._body, CloseBody):  # Further tunnel data has no receiver.
+        if self._last_request or self._half_closed or phase is _BODY:
+            self._flush_and_close(linger=phase is _BODY or bool(self._buffer))
+            if isinstance(self._body, CloseDelimitedBody):  # Further tunnel data has no receiver.
                 self._linger_until = self.deadline
             return
         self._phase = _IDLE
-        if self.clogged:
+        if self.write_paused:
             self.deadline = now + self.listener.timeouts.stall
             return  # Pipelined requests wait until the client has read the response.
         self.deadline = now + self._idle_s
         if self._buffer:
             # A direct call would recurse once per pipelined request.
-            self._worker.loop.call_soon(self._go_on)
+            self._worker.loop.call_soon(self._next_pipelined_request)
 
-    def invited(self) -> None:
-        self._awaits_silence = False
-        if self._phase is _BODY and not self._held and not self.clogged:
-            self._await_body()
+    def on_continue_sent(self) -> None:
+        self._watching_pause = False
+        if self._phase is _BODY and not self._read_paused and not self.write_paused:
+            self._start_body_timers()
 
-    def await_silence(self) -> None:
-        if self._phase is _BODY and not self._held and not self.clogged:
-            self._awaits_silence = True
+    def watch_body_pause(self) -> None:
+        if self._phase is _BODY and not self._read_paused and not self.write_paused:
+            self._watching_pause = True
             self.deadline = self._stall_deadline()
 
-    def met_limit(self, limit: str) -> None:
-        self.connection_limits.met(limit)
+    def count_limit_hit(self, limit: str) -> None:
+        self.connection_limits.count_limit_hit(limit)
 
     def proxy_header(self, version: str, address: str) -> bytes:
-        return proxy_header_of(self._transport, self.ends, version, address)
+        return build_proxy_header(self._transport, self.proxy_addresses, version, address)
 
-    def switch(self) -> None:
-        self._body = CloseBody()
-        self.keep_alive()
+    def start_tunnel(self) -> None:
+        self._body = CloseDelimitedBody()
+        self.enable_tcp_keepalive()
         if self._buffer:
             # Data that the event loop reads in the meantime is appended to the buffer.
-            self._worker.loop.call_soon(self._open_up)
+            self._worker.loop.call_soon(self._start_relay)
         else:
-            self._open_up()
+            self._start_relay()
 
-    def _open_up(self) -> None:
+    def _start_relay(self) -> None:
         """Start relaying client data into the tunnel, beginning with the buffered bytes."""
-        if self._phase is not _AHEAD:
+        if self._phase is not _PIPELINED:
             return  # The client has disconnected.
         self._phase = _BODY
         self.deadline = NEVER
         self._transport.resume_reading()
         data, self._buffer = self._buffer, b""
         if data:
-            self._take_body(data)
+            self._process_body(data)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         self.exchange = None
         if self._phase is not _CLOSED:
             self._phase = _CLOSED
             # Send RST: some clients would take a FIN for a complete response.
-            self._abort(reset=True)
+            self._abort_transport(reset=True)
 
     # Called by the listener, and by the protocols that handle the socket before this one.
 
-    def approach(self, transport: asyncio.Transport) -> None:
+    def set_transport(self, transport: asyncio.Transport) -> None:
         """Record the transport before the PROXY header or TLS handshake, so `kill` can close it."""
         self._transport = transport
 
-    def watch(self, other: Watched) -> None:
+    def watch(self, other: HasDeadline) -> None:
         """Register another object's deadline on behalf of this connection."""
         self._worker.deadlines.watch(other)
 
-    def unwatch(self, other: Watched) -> None:
-        self._worker.deadlines.forget(other)
+    def unwatch(self, other: HasDeadline) -> None:
+        self._worker.deadlines.unwatch(other)
 
-    def adopt(self, listener: Listener) -> None:
+    def set_listener(self, listener: Listener) -> None:
         """Apply new listener settings from the next request on, and drop the cached headers."""
         self.listener = listener
         self._idle_s = listener.timeouts.idle
@@ -501,81 +539,81 @@ class ClientConnection(Client):
         """Close the connection after the current request or, if it is idle, after the next one."""
         self.draining = True
 
-    def leave(self) -> None:
+    def close_when_idle(self) -> None:
         """Close an idle connection, unless a request is already waiting in the socket buffer."""
         ready = self._phase is _IDLE and not self._buffer and self._transport is not None
-        if ready and not self.clogged and not self._poll(select.POLLIN):
-            if not self._is_sealed():  # Send FIN now; close() takes another loop iteration.
-                with suppress(OSError), self._twin() as twin:
-                    twin.shutdown(socket.SHUT_WR)
+        if ready and not self.write_paused and not self._poll_socket(select.POLLIN):
+            if not self._is_tls():  # Send FIN now; close() takes another loop iteration.
+                with suppress(OSError), self._dup_socket() as sock:
+                    sock.shutdown(socket.SHUT_WR)
             self._close()
 
-    def kill(self, end: str) -> None:
-        """Close immediately, logging `end` as the outcome of any in-flight request."""
+    def kill(self, outcome: str) -> None:
+        """Close immediately, logging `outcome` as the outcome of any in-flight request."""
         self._phase = _CLOSED
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
-            exchange.say_goodbye()
-            exchange.client_lost(end)
-        if exchange is not None and exchange.tunnels:
+            exchange.send_websocket_close()
+            exchange.on_client_disconnect(outcome)
+        if exchange is not None and exchange.is_tunnel:
             self._close()
         elif self._transport is not None:
-            self._abort(reset=exchange is not None)
+            self._abort_transport(reset=exchange is not None)
 
     # Reading.
 
-    def _go_on(self) -> None:
+    def _next_pipelined_request(self) -> None:
         """Continue with the next pipelined request."""
-        if self._phase is _IDLE and not self.clogged:
+        if self._phase is _IDLE and not self.write_paused:
             self._transport.resume_reading()
-            self._take_head()
+            self._process_head()
 
-    def _take_head(self) -> None:
+    def _process_head(self) -> None:
         buffer, head = self._buffer, self._head
-        if head is None or not buffer.startswith(head.octets):
-            whole = not self._scanned and len(buffer) <= self._header_bytes
-            head = self._read_plain(buffer) if whole else None
-        size = self._find_head() if head is None else len(head.octets)
+        if head is None or not buffer.startswith(head.raw):
+            may_be_complete = not self._scanned and len(buffer) <= self._header_bytes
+            head = self._fast_parse_head(buffer) if may_be_complete else None
+        size = self._find_head_end() if head is None else len(head.raw)
         if not size:
             return
         buffer = self._buffer
-        octets, rest = buffer, _NOTHING
+        raw_head, rest = buffer, _EMPTY
         if size < len(buffer):
-            big = len(buffer) - size > JOIN_BYTES_MAX
-            octets, rest = buffer[:size], memoryview(buffer)[size:] if big else buffer[size:]
+            large = len(buffer) - size > JOIN_BYTES_MAX
+            raw_head, rest = buffer[:size], memoryview(buffer)[size:] if large else buffer[size:]
         self._buffer = b""
         self._scanned = 0
         started = self._head_started if self._phase is _HEAD else monotonic()
         try:
             if head is None:
-                head = read_request(octets, self._head, self._line_max, self._fields_max)
+                head = parse_request(raw_head, self._head, self._line_max, self._fields_max)
             if head is not self._head:
-                self._remember(head)
-            self._begin(head, rest, started)
+                self._cache_head(head)
+            self._start_request(head, rest, started)
         except ClientError as error:
-            if error.status != 505 or not self._speaks_http2(octets + rest):
-                self._refuse(self.reply_to(error), octets)
+            if error.status != 505 or not self._try_http2_preface(raw_head + rest):
+                self._reject_request(self.error_reply(error), raw_head)
 
-    def _read_plain(self, buffer: bytes) -> RequestHead | None:
+    def _fast_parse_head(self, buffer: bytes) -> RequestHead | None:
         """
         Parse request headers by the fast path, or return None if it does not apply.
 
         Headers usually repeat those of the previous request, or of another connection's first
         request on this listener.
         """
-        before = self._head
-        if before is not None:
-            return begun_request(buffer, before, self._line_max, self._fields_max)
-        listener, before = self._worker.begun
+        previous = self._head
+        if previous is not None:
+            return try_fast_request(buffer, previous, self._line_max, self._fields_max)
+        listener, previous = self._worker.last_first_request
         if listener is not self.listener:
-            before = None
-        head = begun_request(buffer, before, self._line_max, self._fields_max)
-        if head is not None and before is not None and head.fields is before.fields:
+            previous = None
+        head = try_fast_request(buffer, previous, self._line_max, self._fields_max)
+        if head is not None and previous is not None and head.fields is previous.fields:
             head.fields = head.fields.copy()  # Values derived from them belong to the other client.
-            head.fields.names = before.fields.names
+            head.fields.names = previous.fields.names
         return head
 
-    def _find_head(self) -> int:
+    def _find_head_end(self) -> int:
         """Return the length of the header section in the buffer, or 0 if it is incomplete."""
         buffer = self._buffer
         if buffer.startswith(b"\r\n"):  # RFC 9112 2.2: ignore empty lines before the request line.
@@ -585,158 +623,175 @@ class ClientConnection(Client):
             self._scanned = 0
         end = buffer.find(END_OF_HEAD, self._scanned)
         if end < 0 or end > self._header_bytes:
-            self._bound_head(buffer)
+            self._check_partial_head(buffer)
             return 0
         return end + 4
 
-    def _speaks_http2(self, octets: bytes) -> bool:
+    def _try_http2_preface(self, data: bytes) -> bool:
         """Switch to HTTP/2 if the connection starts with its preface (RFC 9113 3.4)."""
-        begins = PREFACE.startswith(octets[: len(PREFACE)]) and not self._carried
-        if not begins or not self.listener.http2:
+        has_preface = PREFACE.startswith(data[: len(PREFACE)]) and not self._request_count
+        if not has_preface or not self.listener.http2:
             return False
         self._buffer = b""
-        self._server.speak_http2(self, self._transport, octets)
+        self._server.switch_to_http2(self, self._transport, data)
         return True
 
-    def _begin(self, head: RequestHead, rest: Octets, started: float) -> None:
+    def _start_request(self, head: RequestHead, rest: BytesLike, started: float) -> None:
         fields = head.fields
-        self._carried += 1
-        if fields.close or not head.minor or self._carried >= REQUESTS_MAX:
-            self._last = True
-        self._body = body = request_body(fields)
+        self._request_count += 1
+        if fields.close or not head.minor or self._request_count >= REQUESTS_MAX:
+            self._last_request = True
+        self._body = body = request_body_reader(fields)
         if body is None:
-            self._phase = _AHEAD
+            self._phase = _PIPELINED
             self.deadline = NEVER
             if rest:
                 self._buffer = bytes(rest)
         else:
             self._phase = _BODY
-            self._early = rest
-            if not rest and fields.length < WAITING_BODY_MAX:
-                acknowledge(self._transport)
-            if fields.length >= PASSED_MIN and not self._passes and not self._is_sealed():
-                self._passes = True
+            self._early_body = rest
+            if not rest and fields.length < QUICKACK_BODY_MAX:
+                send_quickack(self._transport)
+            if (
+                fields.length >= UPLOAD_SPLICE_MIN
+                and not self._splice_enabled
+                and not self._is_tls()
+            ):
+                self._splice_enabled = True
                 # duck-typed
-                self._transport.set_protocol(HeadFirst(self))  # type: ignore[arg-type]
+                self._transport.set_protocol(HeadFirstReader(self))  # type: ignore[arg-type]
             if fields.chunked or len(rest) < fields.length:  # Otherwise the body is complete.
-                self._await_body()
+                self._start_body_timers()
             if fields.expects_continue and head.minor:
                 self.deadline = NEVER  # The client waits for the backend, whose timeout applies.
         self._server.open_exchange(self, head, started)
-        if self._early:
-            self.give_early()
-        elif self._buffer and self._phase is not _IDLE:  # If idle, `_go_on` is already scheduled.
+        if self._early_body:
+            self.deliver_early_body()
+        elif (
+            self._buffer and self._phase is not _IDLE
+        ):  # If idle, `_next_pipelined_request` is already scheduled.
             data, self._buffer = self._buffer, b""
             self.data_received(data)
 
-    def _remember(self, head: RequestHead) -> None:
+    def _cache_head(self, head: RequestHead) -> None:
         """Cache the headers for comparison with the next request and the next connection."""
         # Other headers may be allowed only for some clients.
-        if not self._carried and head.fields.plain:
-            self._worker.begun = self.listener, head
-        self._head = head if len(head.octets) <= HEAD_REMEMBERED_MAX else None
-        if self._server.in_front.due:
-            self._server.in_front.look(self.listener.name, self.info, head.octets)
+        if not self._request_count and head.fields.plain:
+            self._worker.last_first_request = self.listener, head
+        self._head = head if len(head.raw) <= HEAD_CACHED_MAX else None
+        if self._server.proxy_detector.sample_due:
+            self._server.proxy_detector.sample_request(self.listener.name, self.info, head.raw)
 
-    def _bound_head(self, buffer: bytes) -> None:
+    def _check_partial_head(self, buffer: bytes) -> None:
         """Enforce the size limits and the timeout on incomplete request headers."""
         limits = self.listener.limits
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
-            setting = self.setting("limits.request_line")
-            self.met_limit("request_line")
-            self._refuse(Reply(414, "too_large", f"the request line exceeds {setting}"), buffer)
+            setting = self.config_key("limits.request_line")
+            self.count_limit_hit("request_line")
+            self._reject_request(
+                Reply(414, "too_large", f"the request line exceeds {setting}"), buffer
+            )
         elif len(buffer) > limits.header_size:
-            setting = self.setting("limits.header_size")
-            self.met_limit("header_size")
-            self._refuse(Reply(431, "too_large", f"the request headers exceed {setting}"), buffer)
+            setting = self.config_key("limits.header_size")
+            self.count_limit_hit("header_size")
+            self._reject_request(
+                Reply(431, "too_large", f"the request headers exceed {setting}"), buffer
+            )
         elif buffer:
             if self._phase is _IDLE:
                 self._phase = _HEAD
                 self._head_started = monotonic()
                 self.deadline = self._head_started + self.listener.timeouts.header
             try:
-                judge_request_begun(buffer, self._scanned)
+                validate_partial_request(buffer, self._scanned)
             except ClientError as error:  # Reject now: more input cannot make the request valid.
-                if error.status != 505 or not self._speaks_http2(buffer):
-                    self._refuse(Reply(error.status, "client_error", error.message), buffer)
+                if error.status != 505 or not self._try_http2_preface(buffer):
+                    self._reject_request(Reply(error.status, "client_error", error.message), buffer)
         self._scanned = max(0, len(buffer) - 3)
 
-    def _take_body(self, data: Octets) -> None:
+    def _process_body(self, data: BytesLike) -> None:
         body, exchange = self._body, self.exchange
         assert body is not None, "internal error: no request body is expected"
         assert exchange is not None, "internal error: a body without a request"
         try:
-            payload, rest = body.take(data)
+            payload, rest = body.feed(data)
         except FramingError as error:
-            exchange.malformed(str(error))
+            exchange.on_malformed_body(str(error))
             return
-        self._body_came(len(payload), whole=rest is not None)
+        self._update_body_deadline(len(payload), end_stream=rest is not None)
         if rest:
             self._buffer = bytes(rest)
-            self._pause()
-        exchange.request_data(payload, whole=rest is not None)
+            self._pause_transport()
+        exchange.on_request_data(payload, end_stream=rest is not None)
 
-    def pass_on(self) -> None:
+    def splice_body(self) -> None:
         """Splice the part of a large body that is in the socket buffer, if nothing inspects it."""
         body, exchange = self._body, self.exchange
-        if exchange is None or self._phase is not _BODY or self._held:
+        if exchange is None or self._phase is not _BODY or self._read_paused:
             return
-        if not isinstance(body, LengthBody) or body.left < PASSED_MIN:
+        if not isinstance(body, LengthBody) or body.remaining < UPLOAD_SPLICE_MIN:
             return
-        backend = exchange.bare_backend()
+        backend = exchange.backend_splice_target()
         if backend is None:
             return
         try:
-            octets, untaken = pass_on(self._transport, backend, body.left)
+            size, unsent = splice_available(self._transport, backend, body.remaining)
         except OSError:
             return  # The transport will notice a disconnect; otherwise the body is copied.
-        if octets:
-            body.left -= octets
-            self._body_came(octets, whole=not body.left)
-            exchange.request_passed(octets, untaken, whole=not body.left)
+        if size:
+            body.remaining -= size
+            self._update_body_deadline(size, end_stream=not body.remaining)
+            exchange.on_request_spliced(size, unsent, end_stream=not body.remaining)
 
-    def _body_came(self, octets: int, *, whole: bool) -> None:
-        """Update the deadlines after receiving body bytes. `whole` means the body is complete."""
-        if whole:
-            self._phase = _AHEAD
-            self._awaits_silence = False
-            if not self.clogged:  # Otherwise the send timeout still applies.
+    def _update_body_deadline(self, size: int, *, end_stream: bool) -> None:
+        """
+        Update the deadlines after receiving body bytes. `end_stream` means the body is complete.
+        """
+        if end_stream:
+            self._phase = _PIPELINED
+            self._watching_pause = False
+            if not self.write_paused:  # Otherwise the send timeout still applies.
                 self.deadline = NEVER
-        elif not self._held and not self.clogged:
+        elif not self._read_paused and not self.write_paused:
             self.deadline = self._stall_deadline()
-            if self._due != NEVER:
-                self._keep_pace(octets)
+            if self._rate_deadline != NEVER:
+                self._extend_rate_deadline(size)
 
-    def _pause(self) -> None:
-        """Pause reading. The event loop then cannot see a disconnect, so `_look` polls for it."""
+    def _pause_transport(self) -> None:
+        """
+        Pause reading. The event loop then cannot see a disconnect, so `_poll_disconnect` polls for
+        it.
+        """
         self._transport.pause_reading()
-        if not self.clogged:
-            self.deadline = monotonic() + LOOK_S
+        if not self.write_paused:
+            self.deadline = monotonic() + DISCONNECT_POLL_S
 
-    def _look(self, now: float) -> None:
+    def _poll_disconnect(self, now: float) -> None:
         """Poll for a disconnect or half-close while reading is paused."""
-        events = self._poll(select.POLLRDHUP)
-        gone = events and events[0][1] & ~select.POLLRDHUP
-        speaks = isinstance(self._body, CloseBody)  # In a tunnel, a half-close is not a disconnect.
-        if not gone and not self._half_closed and (speaks or not events):
-            self.deadline = now + LOOK_S
-        elif not gone and self._phase is _BODY and self._is_sealed():
+        events = self._poll_socket(select.POLLRDHUP)
+        disconnected = events and events[0][1] & ~select.POLLRDHUP
+        is_tunnel = isinstance(
+            self._body, CloseDelimitedBody
+        )  # In a tunnel, a half-close is not a disconnect.
+        if not disconnected and not self._half_closed and (is_tunnel or not events):
+            self.deadline = now + DISCONNECT_POLL_S
+        elif not disconnected and self._phase is _BODY and self._is_tls():
             # With TLS, only reading shows whether the body is complete. The client has sent FIN, so
             # this reads no more than the socket buffer holds.
             self._transport.resume_reading()
             self.deadline = now + self.listener.timeouts.stall
-        elif gone or self._is_queued() or not self._has_sent_all():
-            self._lose_exchange()
+        elif disconnected or self._is_queued() or not self._is_request_fully_sent():
+            self._abort_exchange()
             self._transport.abort()
-        elif self._phase is _AHEAD and self.exchange is not None:
-            self.exchange.client_left()
-            self.deadline = now + LOOK_S
+        elif self._phase is _PIPELINED and self.exchange is not None:
+            self.exchange.on_client_half_close()
+            self.deadline = now + DISCONNECT_POLL_S
 
-    def _twin(self) -> socket.socket:
+    def _dup_socket(self) -> socket.socket:
         """Return a duplicate of the socket, because the transport's own socket forbids I/O."""
         return socket.socket(fileno=os.dup(self._transport.get_extra_info("socket").fileno()))
 
-    def _poll(self, kind: int) -> list[tuple[int, int]]:
+    def _poll_socket(self, kind: int) -> list[tuple[int, int]]:
         """Poll the socket for the `kind` events without blocking."""
         poll = select.poll()
         poll.register(self._transport.get_extra_info("socket").fileno(), kind)
@@ -744,46 +799,46 @@ class ClientConnection(Client):
 
     def _is_queued(self) -> bool:
         """Whether the request is still queued, so that no backend is working on it."""
-        return self.exchange is not None and self.exchange.queued
+        return self.exchange is not None and self.exchange.is_queued
 
-    def _is_sealed(self) -> bool:
+    def _is_tls(self) -> bool:
         return isinstance(self._transport, TlsTransport)
 
-    def _has_sent_all(self) -> bool:
+    def _is_request_fully_sent(self) -> bool:
         """Whether a half-closed client left the rest of its request in the socket buffer."""
         if self._phase is not _BODY:
             return True
-        with self._twin() as twin:
-            unread = int.from_bytes(ioctl(twin, termios.FIONREAD, bytes(4)), sys.byteorder)
-            data = twin.recv(unread, socket.MSG_PEEK | socket.MSG_DONTWAIT) if unread else b""
+        with self._dup_socket() as sock:
+            unread = int.from_bytes(ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
+            data = sock.recv(unread, socket.MSG_PEEK | socket.MSG_DONTWAIT) if unread else b""
         try:
-            return self._body is None or self._body.ends_in(data)
+            return self._body is None or self._body.would_complete(data)
         except FramingError:
             return False
 
-    def _refuse(self, reply: Reply, octets: bytes = b"") -> None:
+    def _reject_request(self, reply: Reply, data: bytes = b"") -> None:
         """Send an error response for input that cannot be forwarded, then close."""
-        self._last = True
+        self._last_request = True
         self._phase = _BODY  # This forces a lingering close, which discards further input.
-        self._server.refuse(self, reply, octets)
+        self._server.reject_bad_request(self, reply, data)
 
     # Closing.
 
-    def _part(self, *, gently: bool) -> None:
+    def _flush_and_close(self, *, linger: bool) -> None:
         """
         Close the connection after flushing the write buffer.
 
-        `gently` requests a lingering close, for when client data may be unread or in transit.
+        `linger` requests a lingering close, for when client data may be unread or in transit.
         Closing would then send a RST, which can destroy the response before the client reads it
         (RFC 9112 9.6). So only the sending side is shut down, and input is discarded for a limited
         time.
         """
         self._buffer = b""
-        if not gently:
+        if not linger:
             self._close()
             return
         self._phase = _LINGER
-        self._unread = UNKNOWN
+        self._unacked = UNKNOWN
         now = monotonic()
         self.deadline = now + LINGER_S
         self._linger_until = now + LINGER_MAX_S
@@ -793,34 +848,34 @@ class ClientConnection(Client):
 
     def _close(self) -> None:
         self._phase = _CLOSED
-        self._unread = UNKNOWN
-        self.deadline = monotonic() + FIRST_LOOK_S
+        self._unacked = UNKNOWN
+        self.deadline = monotonic() + FIRST_CHECK_S
         self._transport.close()
 
-    def _cut_unless_it_reads(self, now: float) -> None:
+    def _abort_if_stalled(self, now: float) -> None:
         """Abort the connection unless the client is still reading, however slowly."""
-        unread = unacknowledged(self._transport)
-        if unread and moves(self._unread, unread):
-            self._unread = unread
+        unacked = unacked_bytes(self._transport)
+        if unacked and has_progressed(self._unacked, unacked):
+            self._unacked = unacked
             self.deadline = now + self.listener.timeouts.stall
         else:
             # connection_lost() notifies the exchange.
-            self._abort(reset=self.exchange is not None or unread > 0)
+            self._abort_transport(reset=self.exchange is not None or unacked > 0)
 
-    def _abort(self, *, reset: bool) -> None:
+    def _abort_transport(self, *, reset: bool) -> None:
         """Close immediately. `reset` sends RST, so a truncated response cannot look complete."""
         if reset and not self._transport.is_closing():
             sock = self._transport.get_extra_info("socket")
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
         self._transport.abort()
 
-    def _lose_exchange(self) -> None:
-        self._last = True
+    def _abort_exchange(self) -> None:
+        self._last_request = True
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
-            exchange.client_lost()
+            exchange.on_client_disconnect()
 
-    def _may_stall(self) -> float:
-        if self.exchange is not None and self.exchange.tunnels and not self.clogged:
+    def _stall_timeout(self) -> float:
+        if self.exchange is not None and self.exchange.is_tunnel and not self.write_paused:
             return NEVER  # The tunnel has its own idle timeout.
         return self.listener.timeouts.stall

@@ -17,9 +17,9 @@ from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.parser import HEAD_REMEMBERED_MAX
+from lb.http1.parser import HEAD_CACHED_MAX
 from lb.http2 import settings as engines
-from lb.http2.budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, Account
+from lb.http2.budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, MemoryAccount
 from lb.http2.codes import ErrorCode
 from lb.http2.events import (
     ConnectionClosed,
@@ -31,55 +31,55 @@ from lb.http2.events import (
     StreamClosed,
     TrailersReceived,
 )
-from lb.http2.flow_control import FIRST_WINDOW, OF_THIS_WORKER, PROMISED_BYTES_MAX
-from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, EngineError, size_in_memory
-from lb.http2.translate import Fields, fields_of, read_request
+from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
+from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, size_in_memory
+from lb.http2.translate import Fields, lines_to_fields, request_from_h2
 from lb.model import Listener
-from lb.net.proxy_protocol import Ends
-from lb.proxy.clients.addresses import proxy_header_of
-from lb.proxy.clients.connection_limits import BLAMED, TURNED_AWAY_MAX, ConnectionLimits
+from lb.net.proxy_protocol import ProxyAddresses
+from lb.proxy.clients.addresses import build_proxy_header
+from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionLimits
 from lb.proxy.clients.http2_memory import ClientAccount
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
-from lb.proxy.sockets.deadlines import NEVER, TICK_S, Watched
-from lb.proxy.sockets.http2_socket import ANSWER_S, WRITTEN_AT_ONCE, Http2Socket, HttpFields
-from lb.proxy.sockets.send_progress import FIRST_LOOK_S, UNKNOWN, unacknowledged
+from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
+from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket, HttpFields
+from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
 
 if TYPE_CHECKING:
     from lb.proxy.clients.client import Server
     from lb.proxy.clients.http1 import ClientConnection
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
 # Maximum bytes of buffered uploads that do not count against the connection window. It covers all
 # streams that wait for a backend, which could otherwise block a stream that already has one.
-HELD_MAX: Final = engines.STREAMS_MAX * FIRST_WINDOW
-LOOKED_AT_ONCE: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
-SILENT_S: Final = 60.0  # of silence with open streams before a PING is sent
-NOTICE_S: Final = 1.0  # wait for a moment without open streams before each GOAWAY
-LEAVES_S: Final = 10.0  # from the shutdown notice until new streams are refused
+BUFFERED_UPLOAD_MAX: Final = engines.STREAMS_MAX * INITIAL_WINDOW
+PARSE_BATCH_BYTES: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
+PING_AFTER_S: Final = 60.0  # of silence with open streams before a PING is sent
+GOAWAY_DELAY_S: Final = 1.0  # wait for a moment without open streams before each GOAWAY
+FINAL_GOAWAY_S: Final = 10.0  # from the shutdown notice until new streams are refused
 # The SETTINGS fingerprint of Python's `h2`, which cannot continue after a GOAWAY. It explicitly
 # sends the defaults of HEADER_TABLE_SIZE, INITIAL_WINDOW_SIZE and MAX_FRAME_SIZE.
-FRAIL: Final = ((1, 4096), (4, 65535), (5, 16384))
+PYTHON_H2_SETTINGS: Final = ((1, 4096), (4, 65535), (5, 16384))
 HOLD_S: Final = 2.0  # While draining, such a client's new requests are held for this long.
 HOLD_EVERY_S: Final = 10.0  # interval between those holds
 SETTLE_S: Final = 0.5  # time for it to finish sending requests; a partial one would be lost
-FRAIL_S: Final = 45.0  # how long to keep trying: longer than the usual drain of an upgrade
-PARTS_S: Final = 2.0  # time for the client to close after the final GOAWAY
+FRAGILE_DRAIN_S: Final = 45.0  # how long to keep trying: longer than the usual drain of an upgrade
+CLOSE_WAIT_S: Final = 2.0  # time for the client to close after the final GOAWAY
 # Silence after a complete response before an unfinished request is reset. More of the request may
 # arrive only after a WINDOW_UPDATE, one round trip later.
-PARTING_S = 1.0
-PARTING_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
+RESET_DELAY_S = 1.0
+RESET_DELAY_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
 # A reset costs one token of `engine.RESETS` at first, and nothing once its request has run for this
 # long: from then on the limit on concurrent streams keeps the rate down.
-SOON_S: Final = 0.1
+RAPID_RESET_S: Final = 0.1
 CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `engine.NUISANCES`
 LONG_HEAD_COST: Final = 10.0
 
 
-def _sent_of(stream: Http2Stream) -> int:
-    return stream.sent
+def _sent_bytes(stream: Http2Stream) -> int:
+    return stream.sent_bytes
 
 
 class Http2Connection(Http2Socket):
@@ -87,54 +87,54 @@ class Http2Connection(Http2Socket):
 
     __slots__ = (
         "_account",
-        "_answer",
-        "_answer_key",
-        "_asked",
-        "_calmed",
+        "_calm_goaway_sent",
         "_draining_since",
         "_fields",
-        "_frail",
-        "_greeted",
+        "_flood_refill_at",
+        "_flood_tokens",
+        "_goaway_fragile",
+        "_got_settings",
         "_head",
-        "_heard",
-        "_held",
-        "_holds",
+        "_head_end_stream",
+        "_holding_requests",
         "_host",
         "_idle_since",
-        "_noticed_at",
-        "_partial",
-        "_patience",
-        "_reset_at",
-        "_resets",
-        "_tried_at",
-        "_unread",
+        "_last_frame_at",
+        "_notice_sent_at",
+        "_partial_frame",
+        "_ping_pending",
+        "_read_paused",
+        "_reset_refill_at",
+        "_reset_tokens",
+        "_response",
+        "_response_key",
+        "_unacked",
         "_unsent",
         "_waiting",
-        "_whole",
         "address",
         "body_bytes",
         "connection_limits",
         "deadline",
-        "ends",
         "forwarded",
         "header_bytes",
         "info",
         "lagging",
         "listener",
         "network",
-        "refusal",
+        "proxy_addresses",
+        "rejection",
         "server",
         "streams",
         "throttled",
         "worker",
     )  # fmt: skip
 
-    def __init__(self, server: Server, before: ClientConnection) -> None:
-        """Take over from `before`, which handled the connection until HTTP/2 was detected."""
+    def __init__(self, server: Server, http1: ClientConnection) -> None:
+        """Take over from `http1`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
-        engine = engines.with_client(before.listener.limits.header_size)
+        engine = engines.new_downstream_connection(http1.listener.limits.header_size)
         super().__init__(engine, server.worker.loop)
-        self._held = 0  # request body bytes that exchanges have not consumed
+        self._read_paused = 0  # request body bytes that exchanges have not consumed
         self._unsent = 0  # queued response bytes, as last charged to the worker
         self._account = ClientAccount(now)
         self.header_bytes = self.body_bytes = 0  # the sums over all streams
@@ -142,39 +142,43 @@ class Http2Connection(Http2Socket):
         self.throttled = False  # No response is read, because too much waits for the client.
         self.server = server
         self.worker = server.worker
-        self.address = before.address
-        self.listener: Listener = before.listener
-        self.connection_limits: ConnectionLimits = before.connection_limits
-        self.network = before.network
-        self.refusal: Reply | None = before.refusal
-        self.ends: Ends | None = before.ends
-        self.info: ClientInfo = before.info
+        self.address = http1.address
+        self.listener: Listener = http1.listener
+        self.connection_limits: ConnectionLimits = http1.connection_limits
+        self.network = http1.network
+        self.rejection: Reply | None = http1.rejection
+        self.proxy_addresses: ProxyAddresses | None = http1.proxy_addresses
+        self.info: ClientInfo = http1.info
         self.streams: dict[int, Http2Stream] = {}
         self.lagging: set[Http2Stream] = set()  # streams with a blocked or finished response
         self.deadline = NEVER
         # Requests not yet started (at most STREAMS_MAX), each with its headers and later events.
         self._waiting: dict[Http2Stream, tuple[HttpFields, list[Event]]] = {}
-        self._greeted = False  # The client's SETTINGS have arrived.
-        self._frail = False  # A GOAWAY makes this client fail its in-flight requests.
-        self._holds = False  # New requests are held until none is in flight: see `_part`.
-        self._heard = now  # when a frame last arrived or the last stream closed
+        self._got_settings = False  # The client's SETTINGS have arrived.
+        self._goaway_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
+        self._holding_requests = (
+            False  # New requests are held until none is in flight: see `_advance_shutdown`.
+        )
+        self._last_frame_at = now  # when a frame last arrived or the last stream closed
         self._idle_since = now  # when the last stream ended
-        self._partial = False  # Only an incomplete frame has arrived since `_heard`.
-        self._asked = False  # A liveness PING is outstanding.
-        self._unread = UNKNOWN
-        self._draining_since = now if before.draining or before.refusal else NEVER
-        self._noticed_at = NEVER
-        self._patience = float(engines.NUISANCES[0])  # tokens left for control frames and the like
-        self._resets = float(engines.RESETS[0])  # tokens that are left
-        self._tried_at = self._reset_at = now
-        self._calmed = False  # It has been sent a GOAWAY for too many resets.
+        self._partial_frame = False  # Only an incomplete frame has arrived since `_last_frame_at`.
+        self._ping_pending = False  # A liveness PING is outstanding.
+        self._unacked = UNKNOWN
+        self._draining_since = now if http1.draining or http1.rejection else NEVER
+        self._notice_sent_at = NEVER
+        self._flood_tokens = float(
+            engines.CONTROL_RATE_LIMIT[0]
+        )  # tokens left for control frames and the like
+        self._reset_tokens = float(engines.RESET_RATE_LIMIT[0])  # tokens that are left
+        self._flood_refill_at = self._reset_refill_at = now
+        self._calm_goaway_sent = False  # It has been sent a GOAWAY for too many resets.
         # The previous request and response headers, cached because they often repeat.
         self._fields: HttpFields = ()
-        self._whole = False
+        self._head_end_stream = False
         self._host: bytes | None = None
         self._head: RequestHead | None = None
-        self._answer_key: tuple[int, bytes, int, bytes] = (0, b"", 0, b"")
-        self._answer: tuple[Fields, int] = ([], 0)
+        self._response_key: tuple[int, bytes, int, bytes] = (0, b"", 0, b"")
+        self._response: tuple[Fields, int] = ([], 0)
 
     @property
     def peer(self) -> str:
@@ -182,17 +186,17 @@ class Http2Connection(Http2Socket):
         return self.info.address
 
     @property
-    def exchanges(self) -> tuple[RunningExchange, ...]:
+    def exchanges(self) -> tuple[ExchangeInterface, ...]:
         """The client's in-flight exchanges."""
         return tuple(each.exchange for each in self.streams.values() if each.exchange is not None)
 
     @property
-    def silent(self) -> bool:
+    def awaiting_request(self) -> bool:
         """Whether the connection is open with no streams and no blocked writes."""
-        return not (self.streams or self.clogged or self.end_reason)
+        return not (self.streams or self.write_paused or self.end_reason)
 
     @property
-    def has_asked(self) -> bool:
+    def has_sent_request(self) -> bool:
         """Whether the client has ever sent a request."""
         return self._host is not None
 
@@ -202,44 +206,44 @@ class Http2Connection(Http2Socket):
         self._transport = transport
         self._account.connection = self
         transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
-        self._began = monotonic()
-        self.deadline = self._began + self.listener.timeouts.header
+        self._settings_sent_at = monotonic()
+        self.deadline = self._settings_sent_at + self.listener.timeouts.header
         self.worker.deadlines.watch(self)
-        if self.refusal is not None and self.connection_limits.turned_away > TURNED_AWAY_MAX:
+        if self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX:
             transport.abort()
         else:
             self.write()
 
     def data_received(self, data: bytes) -> None:
-        if len(data) > LOOKED_AT_ONCE:  # Parse in batches, so that a flood is stopped early.
-            for at in range(0, len(data), LOOKED_AT_ONCE):
-                self._look_at(data[at : at + LOOKED_AT_ONCE])
+        if len(data) > PARSE_BATCH_BYTES:  # Parse in batches, so that a flood is stopped early.
+            for offset in range(0, len(data), PARSE_BATCH_BYTES):
+                self._process_input(data[offset : offset + PARSE_BATCH_BYTES])
         else:
-            self._look_at(data)
+            self._process_input(data)
         if not self.end_reason:
             self.write()
 
-    def _look_at(self, data: bytes) -> None:
+    def _process_input(self, data: bytes) -> None:
         if self.end_reason:
             return
         count = self.engine.receive_data(data)
         events = self.engine.events()
         now = monotonic()
-        if events or (count and not self.engine.reads_head):
-            self._heard = now
-            self._partial = self._asked = False
+        if events or (count and not self.engine.awaits_continuation):
+            self._last_frame_at = now
+            self._partial_frame = self._ping_pending = False
             if events:
-                self._take(self._without_withdrawn(events, now), now)
+                self._handle_events(self._drop_cancelled_requests(events, now), now)
                 if self.header_bytes or self.body_bytes:
                     self._free_shed_requests()
-        elif not self._partial:
-            self._partial = True
-            self._heard = now
+        elif not self._partial_frame:
+            self._partial_frame = True
+            self._last_frame_at = now
             self.deadline = min(self.deadline, now + self.listener.timeouts.header)
 
     def _free_shed_requests(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""
-        for account in self._report():
+        for account in self._report_memory():
             if isinstance(account, ClientAccount) and account.connection is not None:
                 account.connection.write()
 
@@ -249,55 +253,55 @@ class Http2Connection(Http2Socket):
     def connection_lost(self, error: Exception | None) -> None:
         self.end_reason = self.end_reason or "client"
         self.deadline = NEVER
-        self.worker.deadlines.forget(self)
-        self.server.closed(self)
-        self._lose("client_closed")
-        self.engine.release()
+        self.worker.deadlines.unwatch(self)
+        self.server.on_connection_closed(self)
+        self._abort_exchanges("client_closed")
+        self.engine.release_budget()
         self._account.connection = None
-        self.worker.budget.report(self._account, 0, monotonic())
+        self.worker.budget.report_usage(self._account, 0, monotonic())
 
     def pause_writing(self) -> None:
-        self.clogged = True
-        self._unread = UNKNOWN
-        self.deadline = monotonic() + FIRST_LOOK_S
+        self.write_paused = True
+        self._unacked = UNKNOWN
+        self.deadline = monotonic() + FIRST_CHECK_S
 
     def resume_writing(self) -> None:
-        self.clogged = False
+        self.write_paused = False
         self.deadline = monotonic() + TICK_S
         self.write()
 
     def on_deadline(self, now: float) -> None:
         """Handle the timeout that applies in the connection's current state."""
         timeouts = self.listener.timeouts
-        wait = timeouts.header if self._partial or not self._greeted else timeouts.idle
-        if self.end_reason in BLAMED:
+        wait = timeouts.header if self._partial_frame or not self._got_settings else timeouts.idle
+        if self.end_reason in CLIENT_FAULTS:
             self.deadline = NEVER
             self._transport.abort()
-        elif self.clogged or self.end_reason:
-            self._cut_unless_it_reads(now)
+        elif self.write_paused or self.end_reason:
+            self._abort_if_stalled(now)
         elif self._draining_since != NEVER:
-            self._part(now)
+            self._advance_shutdown(now)
         elif not self.streams:
             # Only a request renews the idle timeout; PING, SETTINGS and the like do not.
             self.deadline = self._idle_since + timeouts.idle
-            if not self._greeted:
-                self.deadline = self._heard + wait
-            elif self._partial:
-                self.deadline = min(self.deadline, self._heard + wait)
+            if not self._got_settings:
+                self.deadline = self._last_frame_at + wait
+            elif self._partial_frame:
+                self.deadline = min(self.deadline, self._last_frame_at + wait)
             if now >= self.deadline:
-                self.end("idle" if self._greeted else "preface")
-        elif self._asked:
-            self.end("silent")
+                self.terminate("idle" if self._got_settings else "preface")
+        elif self._ping_pending:
+            self.terminate("silent")
         else:
-            self.deadline = self._heard + (wait if self._partial else SILENT_S)
+            self.deadline = self._last_frame_at + (wait if self._partial_frame else PING_AFTER_S)
             if now >= self.deadline:
-                self._asked = True
-                self.deadline = now + ANSWER_S
-                self.ask()
+                self._ping_pending = True
+                self.deadline = now + PING_TIMEOUT_S
+                self.send_ping()
 
     # Events.
 
-    def _without_withdrawn(self, events: list[Event], now: float) -> list[Event]:
+    def _drop_cancelled_requests(self, events: list[Event], now: float) -> list[Event]:
         """Drop requests that were opened and reset in one batch, so they never reach a backend."""
         codes = {
             each.stream_id: each.error_code
@@ -306,140 +310,152 @@ class Http2Connection(Http2Socket):
         }
         if not codes:
             return events
-        kept = []
+        remaining = []
         for event in events:
             if self.end_reason:
                 break
             if isinstance(event, RequestReceived) and event.stream_id in codes:
                 self.worker.view[self.connection_limits.streams] += 1
-                self.connection_limits.count_reset(engines.reason(codes[event.stream_id]))
+                self.connection_limits.count_reset(engines.error_code_label(codes[event.stream_id]))
                 self._count_reset(1.0, now)
             else:
-                kept.append(event)
-        return kept
+                remaining.append(event)
+        return remaining
 
-    def _take(self, events: list[Event], now: float) -> None:
+    def _handle_events(self, events: list[Event], now: float) -> None:
         for event in events:
             if isinstance(event, RequestReceived):
-                self._open(event.stream_id, event.headers, now, whole=event.end_stream)
+                self._open_stream(event.stream_id, event.headers, now, end_stream=event.end_stream)
             elif isinstance(event, StreamClosed):
-                self._forget(event.stream_id, event.error_code, now)
+                self._remove_stream(event.stream_id, event.error_code, now)
             elif isinstance(event, DataReceived):
                 if (stream := self.streams.get(event.stream_id)) is None:
-                    self.acknowledge(event.stream_id, len(event.data))
+                    self.release_window(event.stream_id, len(event.data))
                 elif self._waiting and stream in self._waiting:
                     self._waiting[stream][1].append(event)
-                    self.hold(len(event.data))
+                    self.adjust_buffered(len(event.data))
                     size = len(event.data) + 3 * OBJECT_BYTES
-                    stream.charge(stream.header_bytes, stream.body_bytes + size)
+                    stream.set_memory_charge(stream.header_bytes, stream.body_bytes + size)
                 else:
-                    stream.take(event.data, whole=event.end_stream)
+                    stream.on_data(event.data, end_stream=event.end_stream)
             else:
-                self._take_rare(event, now)
+                self._handle_rare_event(event, now)
 
-    def _take_rare(self, event: Event, now: float) -> None:
+    def _handle_rare_event(self, event: Event, now: float) -> None:
         if isinstance(event, TrailersReceived):
             if (stream := self.streams.get(event.stream_id)) in self._waiting:
                 self._waiting[stream][1].append(event)
                 size = size_in_memory(event.headers)
-                stream.charge(stream.header_bytes + size, stream.body_bytes)
+                stream.set_memory_charge(stream.header_bytes + size, stream.body_bytes)
             elif stream is not None:
-                stream.take_trailers(event.headers)
+                stream.on_trailers(event.headers)
         elif isinstance(event, SettingsReceived | PingReceived):
-            if not self._greeted and isinstance(event, SettingsReceived):
-                said = event.settings
-                self._frail = all(said.get(key) == value for key, value in FRAIL)
-            self._greeted = True
-            self._bear(CONTROL_COST, now)
+            if not self._got_settings and isinstance(event, SettingsReceived):
+                settings = event.settings
+                self._goaway_fragile = all(
+                    settings.get(key) == value for key, value in PYTHON_H2_SETTINGS
+                )
+            self._got_settings = True
+            self._charge_flood_tokens(CONTROL_COST, now)
         elif isinstance(event, ConnectionClosed):
-            self.end(engines.reason(event.error_code))
+            self.terminate(engines.error_code_label(event.error_code))
         else:
-            self.learn_distance(event, now)
+            self.size_window_from_rtt(event, now)
 
-    def _open(self, number: int, fields: HttpFields | None, now: float, *, whole: bool) -> None:
+    def _open_stream(
+        self, stream_id: int, fields: HttpFields | None, now: float, *, end_stream: bool
+    ) -> None:
         if self.end_reason:
             return
-        stream = self.streams[number] = Http2Stream(self, number, whole=whole)
+        stream = self.streams[stream_id] = Http2Stream(self, stream_id, end_stream=end_stream)
         self.worker.view[self.connection_limits.streams] += 1
         if fields is None:
-            self._bear(LONG_HEAD_COST, now)  # Reading it was work, too.
+            self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
             error = ClientError(431, "the request headers are too large", "limits.header_size")
-            stream.refuse((), stream.reply_to(error), now)
-        elif self.refusal is not None:
-            stream.refuse(fields, self.refusal, now)
+            stream.reject((), stream.error_reply(error), now)
+        elif self.rejection is not None:
+            stream.reject(fields, self.rejection, now)
         elif (
             self._waiting
-            or self._holds
-            or ((self.lagging or self.clogged) and not self._has_room())
+            or self._holding_requests
+            or ((self.lagging or self.write_paused) and not self._can_start_request())
         ):
             self._waiting[stream] = fields, []
-            stream.charge(size_in_memory(fields) + STREAM_BYTES, 0)
+            stream.set_memory_charge(size_in_memory(fields) + STREAM_BYTES, 0)
         else:
-            stream.begin(fields, now)
+            stream.start_request(fields, now)
 
-    def _has_room(self) -> bool:
+    def _can_start_request(self) -> bool:
         """
         Whether little enough is queued for the client to start another request.
 
         An unread response does not block other requests while the worker has buffer space.
         """
-        self._report()
-        unsent = self.engine.unsent + self._transport.get_write_buffer_size()
-        if self.worker.budget.tight:
+        self._report_memory()
+        unsent = self.engine.unsent_bytes + self._transport.get_write_buffer_size()
+        if self.worker.budget.under_pressure:
             return self._is_within_share(unsent)
-        return unsent < SHARE_BYTES_MAX or (self.worker.room > 0 and not self.clogged)
+        return unsent < SHARE_BYTES_MAX or (self.worker.buffer_budget > 0 and not self.write_paused)
 
     def _is_within_share(self, unsent: int) -> bool:
         """Whether more responses may be read while the budget is tight."""
         # A client that has paused one download must still get its other responses.
-        flows = self.engine.flows and not self.clogged
-        return unsent < (SHARE_BYTES_MAX if flows else self.worker.budget.share)
+        flows = self.engine.can_send_now and not self.write_paused
+        return unsent < (SHARE_BYTES_MAX if flows else self.worker.budget.fair_share)
 
-    def _forget(self, number: int, code: int, now: float) -> None:
+    def _remove_stream(self, stream_id: int, code: int, now: float) -> None:
         """Remove a closed stream, count its reset if any, and abort its exchange."""
-        stream = self.streams.pop(number, None)
+        stream = self.streams.pop(stream_id, None)
         if stream is None:
             return
         self.lagging.discard(stream)
         if code:
-            self.connection_limits.count_reset(engines.reason(code))
+            self.connection_limits.count_reset(engines.error_code_label(code))
         if stream in self._waiting:
-            self._catch_up(self._waiting.pop(stream)[1], now)
+            self._replay_events(self._waiting.pop(stream)[1], now)
         # However the client made the stream end, a backend may have worked for nothing.
-        ran = SOON_S if stream.exchange is None or stream.is_shed else now - stream.exchange.started
-        stream.closed()
+        elapsed = (
+            RAPID_RESET_S
+            if stream.exchange is None or stream.is_shed
+            else now - stream.exchange.started
+        )
+        stream.on_closed()
         if not self.streams:
-            self._rest(now)
-        if ran < SOON_S:
-            self._count_reset(1.0 - max(ran, 0.0) / SOON_S, now)
+            self._on_idle(now)
+        if elapsed < RAPID_RESET_S:
+            self._count_reset(1.0 - max(elapsed, 0.0) / RAPID_RESET_S, now)
 
     def _count_reset(self, cost: float, now: float) -> None:
         """Accept no more streams from a client that cancels too many; running ones may finish."""
-        burst, rate = engines.RESETS
-        self._resets = min(self._resets + (now - self._reset_at) * rate, burst) - cost
-        self._reset_at = now
-        if self._resets >= 0 or self._calmed or self.end_reason:
+        burst, rate = engines.RESET_RATE_LIMIT
+        self._reset_tokens = (
+            min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
+        )
+        self._reset_refill_at = now
+        if self._reset_tokens >= 0 or self._calm_goaway_sent or self.end_reason:
             return
         if not self.engine.streams:
-            self.end("enhance_your_calm")
+            self.terminate("enhance_your_calm")
             return
         self.connection_limits.count_goaway("enhance_your_calm", self.info.address)
-        self._calmed = True
-        with suppress(EngineError):  # The connection is ending already.
+        self._calm_goaway_sent = True
+        with suppress(H2ClosedError):  # The connection is ending already.
             self.engine.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
         self.write_soon()
 
-    def _bear(self, cost: float, now: float) -> None:
+    def _charge_flood_tokens(self, cost: float, now: float) -> None:
         """Charge `cost` tokens for unproductive input, and close if the bucket is empty."""
-        burst, rate = engines.NUISANCES
-        self._patience = min(self._patience + (now - self._tried_at) * rate, burst) - cost
-        self._tried_at = now
-        if self._patience < 0:
-            self.end("enhance_your_calm")
+        burst, rate = engines.CONTROL_RATE_LIMIT
+        self._flood_tokens = (
+            min(self._flood_tokens + (now - self._flood_refill_at) * rate, burst) - cost
+        )
+        self._flood_refill_at = now
+        if self._flood_tokens < 0:
+            self.terminate("enhance_your_calm")
 
-    def _rest(self, now: float) -> None:
+    def _on_idle(self, now: float) -> None:
         """Update the deadline after the last stream has closed."""
-        self._heard = self._idle_since = now
+        self._last_frame_at = self._idle_since = now
         if self._draining_since != NEVER:
             self.deadline = min(self.deadline, now)
         else:
@@ -447,34 +463,36 @@ class Http2Connection(Http2Socket):
 
     # Called by streams.
 
-    def watch(self, stream: Watched) -> None:
+    def watch(self, stream: HasDeadline) -> None:
         self.worker.deadlines.watch(stream)
 
-    def unwatch(self, stream: Watched) -> None:
-        self.worker.deadlines.forget(stream)
+    def unwatch(self, stream: HasDeadline) -> None:
+        self.worker.deadlines.unwatch(stream)
 
-    def read_head(self, fields: HttpFields, *, whole: bool) -> RequestHead:
+    def read_head(self, fields: HttpFields, *, end_stream: bool) -> RequestHead:
         """Parse request headers, reusing the previous result if equal. Raises ClientError."""
         head = self._head
-        if head is None or whole is not self._whole or fields != self._fields:
+        if head is None or end_stream is not self._head_end_stream or fields != self._fields:
             limits = self.listener.limits
-            head = read_request(fields, head, limits.request_line, limits.headers, whole=whole)
-            if len(head.octets) > limits.header_size:
+            head = request_from_h2(
+                fields, head, limits.request_line, limits.headers, end_stream=end_stream
+            )
+            if len(head.raw) > limits.header_size:
                 raise ClientError(431, "the request headers are too large", "limits.header_size")
             if head.fields.host != self._host:
-                self._judge_host(head.fields.host or b"")
-            if len(head.octets) <= HEAD_REMEMBERED_MAX:  # Idle connections would retain large ones.
-                self._head, self._fields, self._whole = head, fields, whole
+                self._validate_host(head.fields.host or b"")
+            if len(head.raw) <= HEAD_CACHED_MAX:  # Idle connections would retain large ones.
+                self._head, self._fields, self._head_end_stream = head, fields, end_stream
             else:
                 self._head, self._fields = None, ()
         return head
 
-    def _judge_host(self, host: bytes) -> None:
+    def _validate_host(self, host: bytes) -> None:
         """Raise a 421 if a browser coalesced this host onto the wrong TLS connection."""
         transport = self._transport.get_extra_info("tls")
         tls = self.server.tls_of(self.listener)
         name = host.decode("ascii").lower().partition(":")[0]
-        if transport is not None and tls is not None and tls.misdirects(transport, name):
+        if transport is not None and tls is not None and tls.is_misdirected(transport, name):
             raise ClientError(421, "this connection is for another hostname")  # RFC 9110 15.5.20
         self._host = host
 
@@ -482,41 +500,45 @@ class Http2Connection(Http2Socket):
         """Return a response's HTTP/2 fields and their size in bytes."""
         fields = head.fields
         length = fields.length if head.status != 204 else -1
-        key = (head.status, fields.kept, length, b"" if fields.dated else self.worker.date)
-        if key != self._answer_key:
-            answer = [(b":status", b"%d" % head.status), *fields_of(fields.kept)]
+        key = (head.status, fields.forwarded, length, b"" if fields.has_date else self.worker.date)
+        if key != self._response_key:
+            response = [(b":status", b"%d" % head.status), *lines_to_fields(fields.forwarded)]
             # gRPC clients treat every field next to grpc-status as service metadata.
-            if length > 0 or (length == 0 and b"\r\ngrpc-status:" not in fields.kept):
-                answer.append((b"content-length", b"%d" % length))
-            if not fields.dated:
-                answer.append((b"date", self.worker.date))
-            self._answer = answer, sum(len(name) + len(value) for name, value in answer)
-            self._answer_key = key
-        return self._answer
+            if length > 0 or (length == 0 and b"\r\ngrpc-status:" not in fields.forwarded):
+                response.append((b"content-length", b"%d" % length))
+            if not fields.has_date:
+                response.append((b"date", self.worker.date))
+            self._response = response, sum(len(name) + len(value) for name, value in response)
+            self._response_key = key
+        return self._response
 
-    def hold(self, octets: int) -> None:
+    def adjust_buffered(self, size: int) -> None:
         """
-        Adjust the buffered request bytes by `octets`, which may be negative.
+        Adjust the buffered request bytes by `size`, which may be negative.
 
         While the worker has buffer space, these bytes do not count against the connection window,
         so one blocked upload does not stall the others.
         """
-        self._held += octets
-        self.worker.room -= octets
+        self._read_paused += size
+        self.worker.buffer_budget -= size
         engine = self.engine
         # Blocked streams may be waiting for a flowing one, which must never wait for them.
-        grows = self.worker.room > 0 or any(each.flows for each in self.streams.values())
-        engine.spare = min(self._held, HELD_MAX if grows else engine.spare)
-        engine.open_up()
+        grows = self.worker.buffer_budget > 0 or any(
+            each.is_forwarding_body for each in self.streams.values()
+        )
+        engine.exempt_bytes = min(
+            self._read_paused, BUFFERED_UPLOAD_MAX if grows else engine.exempt_bytes
+        )
+        engine.update_connection_window()
         self.write_soon()
 
-    def finished(self, stream: Http2Stream) -> None:
+    def on_response_done(self, stream: Http2Stream) -> None:
         """Note that a response is complete, so its stream can close once it is written."""
         if stream.id in self.streams:
             self.lagging.add(stream)
             self.write_soon()
 
-    def part_soon(self, stream: Http2Stream) -> None:
+    def schedule_reset(self, stream: Http2Stream) -> None:
         """
         Schedule RST_STREAM for a stream whose response is sent but whose request is unfinished.
 
@@ -526,83 +548,85 @@ class Http2Connection(Http2Socket):
         an early response stop sending on their own.
         """
         self.lagging.discard(stream)
-        self._loop.call_later(PARTING_S, self._part_from, stream, monotonic() + PARTING_MAX_S)
+        self._loop.call_later(
+            RESET_DELAY_S, self._reset_unfinished_stream, stream, monotonic() + RESET_DELAY_MAX_S
+        )
 
-    def _part_from(self, stream: Http2Stream, latest: float) -> None:
+    def _reset_unfinished_stream(self, stream: Http2Stream, latest: float) -> None:
         if self.streams.get(stream.id) is not stream:
             return
-        if stream.goes_on and monotonic() < latest:
-            stream.goes_on = False
-            self._loop.call_later(PARTING_S, self._part_from, stream, latest)
+        if stream.still_sending and monotonic() < latest:
+            stream.still_sending = False
+            self._loop.call_later(RESET_DELAY_S, self._reset_unfinished_stream, stream, latest)
         else:
-            self.reset(stream.id, ErrorCode.NO_ERROR)
+            self.reset_stream(stream.id, ErrorCode.NO_ERROR)
 
     def proxy_header(self, version: str, address: str) -> bytes:
-        return proxy_header_of(self._transport, self.ends, version, address)
+        return build_proxy_header(self._transport, self.proxy_addresses, version, address)
 
     # Memory: see `lb.http2.budget`.
 
     @property
-    def reads_ahead(self) -> bool:
+    def can_read_ahead(self) -> bool:
         """Whether a backend may get a large window, whose bytes we could not refuse later."""
         budget = self.worker.budget
-        promised = PROMISED_BYTES_MAX - OF_THIS_WORKER.left
-        return self.engine.sends > 0 and (budget.held + promised) * 2 < budget.stalled_limit
+        promised = WINDOW_BUDGET_BYTES - WORKER_BUDGET.remaining
+        return self.engine.send_window > 0 and (budget.held + promised) * 2 < budget.stalled_limit
 
-    def _measure(self) -> int:
-        size = self.engine.held + self._transport.get_write_buffer_size()
+    def _memory_used(self) -> int:
+        size = self.engine.buffered_bytes + self._transport.get_write_buffer_size()
         if self.end_reason:
             return 0 if self.end_reason == "memory" else size
         return size + self.header_bytes + self.body_bytes + len(self.lagging) * STREAM_BYTES
 
-    def _report(self) -> list[Account]:
+    def _report_memory(self) -> list[MemoryAccount]:
         """Report current memory use to the budget; return the accounts that it shed."""
-        size = self._measure()
+        size = self._memory_used()
         if size <= UNCOUNTED_BYTES_MAX and not self._account.held:
             return []
-        return self.worker.budget.report(self._account, size, monotonic())
+        return self.worker.budget.report_usage(self._account, size, monotonic())
 
-    def recount(self) -> int:
+    def recount_memory(self) -> int:
         """Return the bytes of memory that are held for this client, after updating each stream."""
         if self.body_bytes:
             for stream in self.streams.values():
-                stream.count_body()
-        if self.worker.budget.tight:
-            self.engine.compact()
+                stream.update_body_charge()
+        if self.worker.budget.under_pressure:
+            self.engine.compact_queues()
         if self.throttled or self._waiting:
             self.write_soon()  # Other clients may have freed memory.
-        return self._measure()
+        return self._memory_used()
 
-    def transferred(self) -> int:
+    def transferred_bytes(self) -> int:
         """Return about how many body bytes the client has acknowledged or backends have taken."""
         if self._transport.is_closing():
             return 0
-        unread = self.engine.backlog + unacknowledged(self._transport)
+        unacked = self.engine.backlog_bytes + unacked_bytes(self._transport)
         # A new client has had no time to acknowledge anything, so its first bytes are trusted.
         sent = self.engine.sent
-        return max(sent - unread, min(sent, PROGRESS_BYTES_MIN)) + self.forwarded
+        return max(sent - unacked, min(sent, PROGRESS_BYTES_MIN)) + self.forwarded
 
-    def shed(self, size: int) -> None:
+    def shed_memory(self, size: int) -> None:
         """
         Free `size` bytes: reset the largest streams, or close the connection if that is too little.
 
         This may be called from within any exchange, so exchanges are only ended by a later `write`.
         """
-        self.connection_limits.met("http2_memory")
-        size = min(size, self._measure())  # Other connections have to free the rest.
+        self.connection_limits.count_limit_hit("http2_memory")
+        size = min(size, self._memory_used())  # Other connections have to free the rest.
         freed = 0  # The RST_STREAM frames are not deducted: the next write usually frees them.
         if not self.end_reason:
-            for stream in sorted(self.streams.values(), key=self._held_by, reverse=True):
-                held = self._held_by(stream)
+            for stream in sorted(self.streams.values(), key=self._stream_memory, reverse=True):
+                held = self._stream_memory(stream)
                 if not held or freed >= size:
                     break
                 freed += held
                 # A request that has not begun is safe to retry (RFC 9113 8.7).
                 begun = stream not in self._waiting
-                self.reset(
+                self.reset_stream(
                     stream.id, ErrorCode.ENHANCE_YOUR_CALM if begun else ErrorCode.REFUSED_STREAM
                 )
-                stream.charge(0, 0)
+                stream.set_memory_charge(0, 0)
                 stream.is_shed = True
                 self.lagging.discard(stream)
         if size - freed > (UNCOUNTED_BYTES_MAX if freed else 0):
@@ -612,21 +636,21 @@ class Http2Connection(Http2Socket):
             self.engine.discard()
             self._transport.abort()
 
-    def _held_by(self, stream: Http2Stream) -> int:
+    def _stream_memory(self, stream: Http2Stream) -> int:
         queue = self.engine.streams.get(stream.id)
         if queue is None:
             return 0
         objects = STREAM_BYTES if stream in self.lagging else 0
-        return queue.held + objects + stream.header_bytes + stream.body_bytes
+        return queue.memory + objects + stream.header_bytes + stream.body_bytes
 
     def _throttle(self) -> None:
         """Stop reading responses while more than this client's share waits for it."""
-        self._report()
-        tight = self.worker.budget.tight
-        if not tight and self._write_size == WRITTEN_AT_ONCE:
+        self._report_memory()
+        tight = self.worker.budget.under_pressure
+        if not tight and self._write_size == WRITE_BATCH_BYTES:
             return  # Nothing has changed.
-        self._write_size = TIGHT_WRITE_BYTES if tight else WRITTEN_AT_ONCE
-        unsent = self.engine.queued + (WRITE_HIGH if self.clogged else 0)
+        self._write_size = TIGHT_WRITE_BYTES if tight else WRITE_BATCH_BYTES
+        unsent = self.engine.queued + (WRITE_HIGH if self.write_paused else 0)
         self.throttled = tight and not self._is_within_share(unsent)
         if self.throttled:
             for stream in tuple(self.streams.values()):
@@ -634,54 +658,63 @@ class Http2Connection(Http2Socket):
 
     # Writing.
 
-    def _written(self) -> None:
+    def _after_write(self) -> None:
         self._throttle()
         if (unsent := self.engine.queued) != self._unsent and not self.end_reason:
-            self.worker.room -= unsent - self._unsent
+            self.worker.buffer_budget -= unsent - self._unsent
             self._unsent = unsent
         if self._waiting:
-            self._begin_waiting()
-        if self.lagging and not self.clogged:
+            self._start_waiting_requests()
+        if self.lagging and not self.write_paused:
             # If space is short, the responses that have sent the least go first.
-            for stream in sorted(self.lagging, key=_sent_of):
-                if stream.look():
+            for stream in sorted(self.lagging, key=_sent_bytes):
+                if stream.try_resume():
                     self._throttle()
-            if not self._writes:  # Otherwise the end of a response may still be unwritten.
+            if not self._write_scheduled:  # Otherwise the end of a response may still be unwritten.
                 now = monotonic()
                 for stream in tuple(self.lagging):
-                    stream.part(now)
-        if self._holds and self._is_untouched():
-            self._loop.call_later(SETTLE_S, self._end_untouched)
+                    stream.finish_after_write(now)
+        if self._holding_requests and self._is_none_started():
+            self._loop.call_later(SETTLE_S, self._close_if_none_started)
 
-    def _begin_waiting(self) -> None:
-        while self._waiting and not self._holds and self._has_room() and not self.end_reason:
+    def _start_waiting_requests(self) -> None:
+        while (
+            self._waiting
+            and not self._holding_requests
+            and self._can_start_request()
+            and not self.end_reason
+        ):
             now, stream = monotonic(), next(iter(self._waiting))
-            fields, later = self._waiting.pop(stream)
-            stream.charge(0, 0)
+            fields, deferred = self._waiting.pop(stream)
+            stream.set_memory_charge(0, 0)
             if not stream.is_shed:
-                stream.begin(fields, now)
-            self._catch_up(later, now)
+                stream.start_request(fields, now)
+            self._replay_events(deferred, now)
 
-    def _end_untouched(self) -> None:
-        if self._holds and self._is_untouched():
-            self.end("drain")
+    def _close_if_none_started(self) -> None:
+        if self._holding_requests and self._is_none_started():
+            self.terminate("drain")
 
-    def _is_untouched(self) -> bool:
+    def _is_none_started(self) -> bool:
         """Whether all open requests are fully received and none has been started."""
         streams, waiting = self.engine.streams, self._waiting
-        return len(self.streams) == len(waiting) and all(each.whole for each in streams.values())
+        return len(self.streams) == len(waiting) and all(
+            each.remote_closed for each in streams.values()
+        )
 
-    def _catch_up(self, events: list[Event], now: float) -> None:
+    def _replay_events(self, events: list[Event], now: float) -> None:
         """Process the events that arrived while a request was waiting to start."""
         if events:
-            self.hold(-sum(len(each.data) for each in events if isinstance(each, DataReceived)))
-            self._take(events, now)
+            self.adjust_buffered(
+                -sum(len(each.data) for each in events if isinstance(each, DataReceived))
+            )
+            self._handle_events(events, now)
 
-    def _cut_unless_it_reads(self, now: float) -> None:
+    def _abort_if_stalled(self, now: float) -> None:
         """Abort the connection unless the client has read `PROGRESS_BYTES_MIN` more bytes."""
-        unread = unacknowledged(self._transport)
-        if unread and (self._unread == UNKNOWN or self._unread - unread >= PROGRESS_BYTES_MIN):
-            self._unread = unread
+        unacked = unacked_bytes(self._transport)
+        if unacked and (self._unacked == UNKNOWN or self._unacked - unacked >= PROGRESS_BYTES_MIN):
+            self._unacked = unacked
             self.deadline = now + self.listener.timeouts.stall
         else:
             self.deadline = NEVER
@@ -696,12 +729,12 @@ class Http2Connection(Http2Socket):
     @draining.setter
     def draining(self, value: bool) -> None:
         if value:
-            self.leave()
+            self.close_when_idle()
 
     @property
     def idle(self) -> bool:
         """Whether the connection has no streams and has not begun to shut down."""
-        return not self.streams and self._noticed_at == NEVER and not self.end_reason
+        return not self.streams and self._notice_sent_at == NEVER and not self.end_reason
 
     def drain(self) -> None:
         """Start a graceful shutdown now if streams are open, or else after the next request."""
@@ -710,99 +743,100 @@ class Http2Connection(Http2Socket):
             if self.streams:
                 self.deadline = min(self.deadline, self._draining_since)
 
-    def leave(self) -> None:
+    def close_when_idle(self) -> None:
         """Start a graceful shutdown now, and close once no request is in flight."""
         self.drain()
-        if self._noticed_at == NEVER:
+        if self._notice_sent_at == NEVER:
             self.deadline = min(self.deadline, monotonic())
 
-    def adopt(self, listener: Listener) -> None:
+    def set_listener(self, listener: Listener) -> None:
         """Use this listener config for subsequent requests."""
         self.listener = listener
         self._head, self._fields = None, ()
 
-    def kill(self, end: str) -> None:
-        """Close immediately. In-flight requests get the outcome `end`."""
-        if self.end_reason or self.clogged:
-            self._lose(end)
+    def kill(self, outcome: str) -> None:
+        """Close immediately. In-flight requests get the outcome `outcome`."""
+        if self.end_reason or self.write_paused:
+            self._abort_exchanges(outcome)
             self._transport.abort()  # The client would not read a GOAWAY.
         else:
-            self.end(end, lost=end)
+            self.terminate(outcome, outcome=outcome)
             self._transport.close()
 
     # Shutdown.
 
-    def _part(self, now: float) -> None:
+    def _advance_shutdown(self, now: float) -> None:
         """
         Advance the graceful shutdown: a notice GOAWAY, then one with the last stream ID.
 
         Requests may be in transit between the two (RFC 9113 6.8). Some clients fail their in-flight
         requests on any GOAWAY, so each one waits briefly for a moment without streams. Clients
-        known to do so (`FRAIL`) get a single GOAWAY in such a moment. To create that moment, their
-        new requests are held and then reported as unprocessed, so the client can retry them.
+        known to do so (`PYTHON_H2_SETTINGS`) get a single GOAWAY in such a moment. To create that
+        moment, their new requests are held and then reported as unprocessed, so the client can
+        retry them.
         """
         self.deadline = monotonic() + TICK_S  # Not from `now`: eviction passes a far-future time.
-        passed = now - self._draining_since
-        tries = self._frail and passed < FRAIL_S
-        self._holds = tries and (not self.streams or passed % HOLD_EVERY_S < HOLD_S)
-        if tries:
+        elapsed = now - self._draining_since
+        holding = self._goaway_fragile and elapsed < FRAGILE_DRAIN_S
+        self._holding_requests = holding and (not self.streams or elapsed % HOLD_EVERY_S < HOLD_S)
+        if holding:
             self.write()
-        elif self._noticed_at == NEVER:
-            if not self.streams or now >= self._draining_since + NOTICE_S:
-                self._noticed_at = now
-                with suppress(EngineError):  # The connection is already closed.
+        elif self._notice_sent_at == NEVER:
+            if not self.streams or now >= self._draining_since + GOAWAY_DELAY_S:
+                self._notice_sent_at = now
+                with suppress(H2ClosedError):  # The connection is already closed.
                     self.engine.send_shutdown_notice()
                 self.write()
-        elif now >= self._noticed_at + NOTICE_S and not self.streams:
-            self.end("drain")
-        elif now >= self._noticed_at + LEAVES_S:
-            with suppress(EngineError):
+        elif now >= self._notice_sent_at + GOAWAY_DELAY_S and not self.streams:
+            self.terminate("drain")
+        elif now >= self._notice_sent_at + FINAL_GOAWAY_S:
+            with suppress(H2ClosedError):
                 self.engine.send_goaway()
             self.deadline = NEVER  # The engine reports when the last stream closes.
             self.write()
 
-    def end(self, why: str, lost: str = "client_closed") -> None:
-        """Send GOAWAY and close. In-flight requests get the outcome `lost`."""
+    def terminate(self, reason: str, outcome: str = "client_closed") -> None:
+        """Send GOAWAY and close. In-flight requests get the outcome `outcome`."""
         if self.end_reason:
             return
         code = ErrorCode.NO_ERROR
-        if why == "enhance_your_calm":
-            code, lost = ErrorCode.ENHANCE_YOUR_CALM, "client_error"
-        untouched = next(iter(self._waiting)).id if self._waiting else 0
+        if reason == "enhance_your_calm":
+            code, outcome = ErrorCode.ENHANCE_YOUR_CALM, "client_error"
+        first_unstarted = next(iter(self._waiting)).id if self._waiting else 0
         try:
-            self.engine.terminate_connection(code, untouched)
-            last = self.engine.data_to_send(0 if why in BLAMED else WINDOW_MAX)
-        except EngineError:
-            last = b""  # GOAWAY was already sent.
-        self._leave(why, last)
-        self._lose(lost)
-        self._report()
+            self.engine.terminate_connection(code, first_unstarted)
+            final_frames = self.engine.data_to_send(0 if reason in CLIENT_FAULTS else WINDOW_MAX)
+        except H2ClosedError:
+            final_frames = b""  # GOAWAY was already sent.
+        self._flush_and_close(reason, final_frames)
+        self._abort_exchanges(outcome)
+        self._report_memory()
 
-    def _leave(self, why: str, last: bytes) -> None:
-        self.end_reason = why
-        self._unread = UNKNOWN
-        if not self._calmed:
-            self.connection_limits.count_goaway(why, self.info.address)
+    def _flush_and_close(self, reason: str, final_frames: bytes) -> None:
+        self.end_reason = reason
+        self._unacked = UNKNOWN
+        if not self._calm_goaway_sent:
+            self.connection_limits.count_goaway(reason, self.info.address)
         transport = self._transport
-        if last and not transport.is_closing():
-            transport.write(last)
-        self.deadline = monotonic() + PARTS_S
-        if why in BLAMED:
+        if final_frames and not transport.is_closing():
+            transport.write(final_frames)
+        self.deadline = monotonic() + CLOSE_WAIT_S
+        if reason in CLIENT_FAULTS:
             transport.close()
         elif not transport.is_closing():
             # Closing with unread input could make the client lose the GOAWAY.
             transport.write_eof()
 
-    def _lose(self, end: str) -> None:
-        """Abort all exchanges with the outcome `end`, and free their buffers."""
+    def _abort_exchanges(self, outcome: str) -> None:
+        """Abort all exchanges with the outcome `outcome`, and free their buffers."""
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self._waiting.clear()
         self.engine.discard()
         for stream in streams.values():
             exchange, stream.exchange = stream.exchange, None
-            stream.closed()
+            stream.on_closed()
             if exchange is not None:
-                exchange.client_lost(end)
-        self.worker.room += self._held + self._unsent
-        self._held = self._unsent = 0
+                exchange.on_client_disconnect(outcome)
+        self.worker.buffer_budget += self._read_paused + self._unsent
+        self._read_paused = self._unsent = 0

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from lb.http2.budget import Account
+from lb.http2.budget import MemoryAccount
 from lb.proxy.route_context import WRITE_HIGH
 
 if TYPE_CHECKING:
     from lb.proxy.clients.http2 import Http2Connection
 
 
-class ClientAccount(Account):
+class ClientAccount(MemoryAccount):
     """Connects one client's connection to the worker's memory budget."""
 
     __slots__ = ("connection",)
@@ -20,18 +20,18 @@ class ClientAccount(Account):
         super().__init__(now)
         self.connection: Http2Connection | None = None  # while it is open
 
-    def measure(self) -> int:
-        return 0 if self.connection is None else self.connection.recount()
+    def measure_memory(self) -> int:
+        return 0 if self.connection is None else self.connection.recount_memory()
 
-    def transferred(self) -> int:
-        return 0 if self.connection is None else self.connection.transferred()
+    def bytes_transferred(self) -> int:
+        return 0 if self.connection is None else self.connection.transferred_bytes()
 
-    def invited(self) -> int:
+    def bytes_within_window(self) -> int:
         connection = self.connection
         if connection is None:
             return 0
-        return min(connection.body_bytes, connection.engine.size + WRITE_HIGH)
+        return min(connection.body_bytes, connection.engine.target_window + WRITE_HIGH)
 
-    def shed(self, size: int) -> None:
+    def shed_memory(self, size: int) -> None:
         if self.connection is not None:
-            self.connection.shed(size)
+            self.connection.shed_memory(size)

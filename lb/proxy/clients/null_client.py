@@ -12,18 +12,18 @@ from typing import Final
 
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import BodyReader, Octets
+from lb.http1.framing import BodyReader, BytesLike
 from lb.proxy.clients.client import Client
 
 
-class _Gone(Client):
+class _NullClient(Client):
     """A client that discards all output and produces no input."""
 
     __slots__ = ()
 
     def __init__(self) -> None:
-        self.clogged = False
-        self.logins = None
+        self.write_paused = False
+        self.pinned = None
 
     @property
     def trailers(self) -> bytes:
@@ -33,11 +33,11 @@ class _Gone(Client):
         return 0
 
     def send_head(
-        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
+        self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
     ) -> int:
         return 0
 
-    def send_data(self, payload: Octets) -> int:
+    def send_data(self, payload: BytesLike) -> int:
         return 0
 
     def send_end(self) -> int:
@@ -46,27 +46,27 @@ class _Gone(Client):
     def send_reply(self, reply: Reply, method: bytes) -> int:
         return 0
 
-    def send_switch(self, head: ResponseHead) -> int:
+    def send_upgrade(self, head: ResponseHead) -> int:
         return 0
 
     def proxy_header(self, version: str, address: str) -> bytes:
         return b""
 
-    def _may_stall(self) -> float:
+    def _stall_timeout(self) -> float:
         return 0.0
 
-    def keep_alive(self) -> None: ...
-    def end_after_this(self) -> None: ...
-    def finished(self, now: float) -> None: ...
-    def cut(self) -> None: ...
-    def give_early(self) -> None: ...
-    def hold(self) -> None: ...
-    def release(self) -> None: ...
-    def invite(self) -> None: ...
-    def invited(self) -> None: ...
-    def await_silence(self) -> None: ...
-    def switch(self) -> None: ...
-    def met_limit(self, limit: str) -> None: ...
+    def enable_tcp_keepalive(self) -> None: ...
+    def close_after_response(self) -> None: ...
+    def on_request_done(self, now: float) -> None: ...
+    def abort(self) -> None: ...
+    def deliver_early_body(self) -> None: ...
+    def pause_reading(self) -> None: ...
+    def resume_reading(self) -> None: ...
+    def send_continue(self) -> None: ...
+    def on_continue_sent(self) -> None: ...
+    def watch_body_pause(self) -> None: ...
+    def start_tunnel(self) -> None: ...
+    def count_limit_hit(self, limit: str) -> None: ...
 
 
-GONE: Final = _Gone()
+NULL_CLIENT: Final = _NullClient()

@@ -15,34 +15,35 @@ from typing import Final
 
 from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
-from lb.net.ip import UNIX, network_of
-from lb.net.proxy_protocol import Ends, ProxyHeaderError, read_proxy_header
-from lb.proxy.clients.addresses import GONE, address_of
+from lb.net.ip import UNIX, client_network
+from lb.net.proxy_protocol import ProxyAddresses, ProxyHeaderError, parse_proxy_header
+from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, peer_address
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls import TlsTransport
 
-NOBODY: Final = Networks(())
+NO_NETWORKS: Final = Networks(())
 
 
 class ProxyHeaderReader:
     """Handles a connection until the client's address is known."""
 
-    __slots__ = ("_address", "_buffer", "_client", "_follow", "_share", "_transport", "_trust",
+    __slots__ = ("_address", "_buffer", "_client", "_next_protocol", "_per_client_max",
+    "_transport", "_trust",
                  "deadline")  # fmt: skip
 
     def __init__(
         self,
         client: ClientConnection,
         trust: Networks | None,
-        share: int,
-        follow: Callable[[ClientConnection], ClientConnection | TlsTransport],
+        per_client_max: int,
+        next_protocol: Callable[[ClientConnection], ClientConnection | TlsTransport],
     ) -> None:
-        """`share` is this worker's connection limit per client, or 0 for no limit."""
+        """`per_client_max` is this worker's connection limit per client, or 0 for no limit."""
         self._client = client
-        self._trust = trust or NOBODY
-        self._share = share
-        self._follow = follow
+        self._trust = trust or NO_NETWORKS
+        self._per_client_max = per_client_max
+        self._next_protocol = next_protocol
         self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
         self._address = ""  # the socket's peer
         self._buffer = b""
@@ -53,16 +54,16 @@ class ProxyHeaderReader:
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         client = self._client
-        client.approach(transport)
-        address = self._address = address_of(transport)
-        if address == GONE:  # The peer only probed whether the port is open.
+        client.set_transport(transport)
+        address = self._address = peer_address(transport)
+        if address == UNKNOWN_ADDRESS:  # The peer only probed whether the port is open.
             transport.abort()
         elif not client.listener.proxy_protocol:
             # A trusted proxy carries many clients and identifies them per request, so it is exempt
             # from the per-client limit.
-            self._pass(None, UNIX if address in self._trust else address)
+            self._hand_off(None, UNIX if address in self._trust else address)
         elif address not in self._trust:
-            self._refuse("proxy_untrusted", "the address is not in trusted_proxies")
+            self._reject_connection("proxy_untrusted", "the address is not in trusted_proxies")
         else:
             self.deadline = monotonic() + client.listener.timeouts.header
             client.watch(self)
@@ -70,25 +71,25 @@ class ProxyHeaderReader:
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         try:
-            header = read_proxy_header(self._buffer)
+            header = parse_proxy_header(self._buffer)
         except ProxyHeaderError as error:
-            self._refuse("proxy_header", str(error))
+            self._reject_connection("proxy_header", str(error))
             return
         if header is not None:
             self._buffer = self._buffer[header.size :]
-            ends = header.ends
-            self._pass(ends, self._address if ends is None else ends.source[0])
+            addresses = header.addresses
+            self._hand_off(addresses, self._address if addresses is None else addresses.source[0])
 
     def eof_received(self) -> bool:
         return False  # The transport closes itself and then calls connection_lost().
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._buffer and self.deadline != NEVER:
-            self._refuse(
+            self._reject_connection(
                 "proxy_truncated", "the connection closed before the PROXY header was complete"
             )
         elif self.deadline != NEVER:
-            self._settle()  # A peer that sent nothing only probed whether the port is open.
+            self._cancel_timeout()  # A peer that sent nothing only probed whether the port is open.
         self._client.connection_lost(error)
 
     def pause_writing(self) -> None:
@@ -99,42 +100,44 @@ class ProxyHeaderReader:
 
     def on_deadline(self, now: float) -> None:
         key = f"listener.{self._client.listener.name}.timeouts.header"
-        self._refuse("proxy_timeout", f"{key} expired while waiting for the PROXY header")
+        self._reject_connection(
+            "proxy_timeout", f"{key} expired while waiting for the PROXY header"
+        )
 
     # Internals.
 
-    def _refuse(self, reason: str, detail: str) -> None:
-        self._settle()
-        self._client.connection_limits.refuse(reason, self._address, detail, monotonic())
+    def _reject_connection(self, reason: str, detail: str) -> None:
+        self._cancel_timeout()
+        self._client.connection_limits.count_refused(reason, self._address, detail, monotonic())
         self._transport.abort()
 
-    def _pass(self, ends: Ends | None, address: str) -> None:
+    def _hand_off(self, addresses: ProxyAddresses | None, address: str) -> None:
         """Apply the per-client limit, and hand the socket to the next protocol."""
-        self._settle()
+        self._cancel_timeout()
         client, transport = self._client, self._transport
-        client.ends = ends
-        if self._share and client.refusal is None and address != UNIX:
-            self._count(address)
-        follower = self._follow(client)
-        transport.set_protocol(follower)  # type: ignore[arg-type]  # duck-typed
-        follower.connection_made(transport)
+        client.proxy_addresses = addresses
+        if self._per_client_max and client.rejection is None and address != UNIX:
+            self._apply_client_limit(address)
+        protocol = self._next_protocol(client)
+        transport.set_protocol(protocol)  # type: ignore[arg-type]  # duck-typed
+        protocol.connection_made(transport)
         if self._buffer and not transport.is_closing():
-            follower.data_received(self._buffer)
+            protocol.data_received(self._buffer)
 
-    def _count(self, address: str) -> None:
+    def _apply_client_limit(self, address: str) -> None:
         client = self._client
-        network = network_of(address)
-        if client.connection_limits.enter(network, self._share):
+        network = client_network(address)
+        if client.connection_limits.try_add_client(network, self._per_client_max):
             client.network = network
             return
         client.connection_limits.open -= 1
-        client.connection_limits.turn_away("connections_per_client")
+        client.connection_limits.count_rejected("connections_per_client")
         setting = f"listener.{client.listener.name}.limits.connections_per_client"
         limit = client.listener.limits.connections_per_client
         detail = f"too many connections from your address: {setting} is {limit}"
-        client.refusal = Reply(429, "client_limited", detail)
+        client.rejection = Reply(429, "client_limited", detail)
 
-    def _settle(self) -> None:
+    def _cancel_timeout(self) -> None:
         """Cancel the PROXY header timeout."""
         self.deadline = NEVER
         self._client.unwatch(self)

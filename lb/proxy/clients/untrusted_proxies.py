@@ -15,42 +15,45 @@ from typing import Final
 
 from lb.http.client_info import ClientInfo
 from lb.net.cidr import Networks
-from lb.telemetry.metrics import Meters
+from lb.telemetry.metrics import MetricsWriter
 
-SAY_AGAIN_S: Final = 3600.0
-_BY_HTTPS: Final = re.compile(rb"\r\nx-forwarded-proto:[ \t]*https[ \t]*\r\n", re.IGNORECASE)
+WARN_INTERVAL_S: Final = 3600.0
+_FORWARDED_HTTPS: Final = re.compile(rb"\r\nx-forwarded-proto:[ \t]*https[ \t]*\r\n", re.IGNORECASE)
 
 log = logging.getLogger(__name__)
 
 
-class ProxiesInFront:
-    """Samples request headers. Connections call `look` when `due` is set."""
+class UntrustedProxyDetector:
+    """Samples request headers. Connections call `sample_request` when `sample_due` is set."""
 
-    def __init__(self, meters: Meters, trust: Callable[[str], Networks | None]) -> None:
-        self.due = True
+    def __init__(self, meters: MetricsWriter, trust: Callable[[str], Networks | None]) -> None:
+        self.sample_due = True
         self._trust = trust  # returns a listener's trusted proxies
         self._meters = meters
         self._now = 0.0
-        self._said: dict[str, float] = {}  # time of the last warning, by listener
+        self._warned_at: dict[str, float] = {}  # time of the last warning, by listener
 
     def on_tick(self, now: float) -> None:
         """Request a new sample once per second."""
         if now - self._now >= 1.0:
-            self.due, self._now = True, now
+            self.sample_due, self._now = True, now
 
-    def look(self, listener: str, client: ClientInfo, head: bytes) -> None:
+    def sample_request(self, listener: str, client: ClientInfo, head: bytes) -> None:
         """Count and log whether an untrusted plaintext client sent `X-Forwarded-Proto: https`."""
-        self.due = False
+        self.sample_due = False
         trust, meters = self._trust(listener), self._meters
         if client.proto != b"http" or (trust and client.address in trust):
             return
-        unknown = _BY_HTTPS.search(head) is not None
-        says = "https" if unknown else "nothing"
+        claims_https = _FORWARDED_HTTPS.search(head) is not None
+        proto = "https" if claims_https else "nothing"
         meters.view[
-            meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=says)
+            meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=proto)
         ] += 1
-        if unknown and self._now - self._said.get(listener, -SAY_AGAIN_S) >= SAY_AGAIN_S:
-            self._said[listener] = self._now
+        if (
+            claims_https
+            and self._now - self._warned_at.get(listener, -WARN_INTERVAL_S) >= WARN_INTERVAL_S
+        ):
+            self._warned_at[listener] = self._now
             log.warning(
                 "listener %s: ignoring X-Forwarded-Proto: https from untrusted address %s; if "
                 "this is your proxy, add it to listener.%s.trusted_proxies",

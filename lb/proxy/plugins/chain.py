@@ -18,80 +18,80 @@ from time import monotonic
 from typing import Any, Final
 
 from lb.http.local_reply import Reply
-from lb.net.ip import network_of
+from lb.net.ip import client_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
-from lb.plugin.loader import FAILURES, described, line_in
+from lb.plugin.loader import PLUGIN_FAILURES, format_error, traceback_line
 from lb.plugin.message_state import RequestState
-from lb.telemetry.metrics import BOUNDS, SUM, Meters
+from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
 
 SLOW_S: Final = 0.005  # A hook call that blocks the event loop for longer than this is slow.
-SLOW_AGAIN_S: Final = 10.0
+SLOW_WINDOW_S: Final = 10.0
 SLOW_LOGGED_EVERY_S: Final = 10.0
 # This many errors within ERRORS_WITHIN_S, with no success, disable a plugin. Not Final: tests patch
 # it.
 ERRORS_MAX = 5
 ERRORS_WITHIN_S: Final = 10.0
-OFF_S = 30.0  # How long a plugin stays disabled. Not Final: tests patch it.
+DISABLED_S = 30.0  # How long a plugin stays disabled. Not Final: tests patch it.
 
-Outcome = Reply | Awaitable[Reply | None] | None
+HookResult = Reply | Awaitable[Reply | None] | None
 
 
-class LivePlugin:
+class LoadedPlugin:
     """
     One configured plugin instance in this worker, with its circuit breaker and timing metrics.
     """
 
     __slots__ = (
         "_errors",
+        "_histograms",
         "_log",
+        "_logged_at",
         "_meters",
-        "_said_at",
-        "_seconds",
         "_slow_at",
         "_slow_logged_at",
+        "config_path",
         "digest",
+        "disabled_until",
+        "fail_open",
         "file",
+        "last_success",
         "name",
-        "off_until",
-        "on_off",
-        "open",
-        "place",
+        "on_disable",
         "plugin",
-        "well_at",
     )
 
     def __init__(
         self,
         plugin: Plugin[Any],
-        place: str,
+        config_path: str,
         file: str,
-        meters: Meters,
-        on_off: Callable[[LivePlugin, str], None],
+        meters: MetricsWriter,
+        on_disable: Callable[[LoadedPlugin, str], None],
         *,
-        passes_over: bool,
+        fail_open: bool,
     ) -> None:
         self.plugin = plugin
         self.name = type(plugin).name
-        self.place = place
+        self.config_path = config_path
         self.file = file
         self.digest = ""  # hash of its source code
-        self.open = passes_over
-        self.off_until = 0.0
-        self.on_off = on_off
+        self.fail_open = fail_open
+        self.disabled_until = 0.0
+        self.on_disable = on_disable
         self._log = plugin.ctx.log
         self._meters = meters
-        self.well_at = -ERRORS_WITHIN_S  # time of the last successful hook call
+        self.last_success = -ERRORS_WITHIN_S  # time of the last successful hook call
         self._errors: deque[tuple[float, str]] = deque(maxlen=ERRORS_MAX)  # time and client
-        self._said_at = 0.0
-        self._slow_at = -SLOW_AGAIN_S
+        self._logged_at = 0.0
+        self._slow_at = -SLOW_WINDOW_S
         self._slow_logged_at = -SLOW_LOGGED_EVERY_S
-        self._seconds = {
+        self._histograms = {
             hook: meters.histogram("lb_plugin_seconds", plugin=self.name, hook=hook)
             for hook in ("on_request", "on_response", "on_finish")
             if hasattr(plugin, hook)
         }
 
-    def failed(self, hook: str, error: BaseException, req: Request) -> Reply | None:
+    def handle_failure(self, hook: str, error: BaseException, req: Request) -> Reply | None:
         """
         Count and log a failure, and trip the circuit breaker if necessary.
 
@@ -100,51 +100,53 @@ class LivePlugin:
         now = monotonic()
         view = self._meters.view
         view[self._meters.counter("lb_plugin_errors_total", plugin=self.name, hook=hook)] += 1
-        self._errors.append((now, network_of(req.client)))
-        often = len(self._errors) == ERRORS_MAX and now - self._errors[0][0] <= ERRORS_WITHIN_S
-        if not often or now - self._said_at >= ERRORS_WITHIN_S:
-            self._said_at = now
-            self._say(hook, error, req.request_id)
-        if often and not self._is_due_to_some(error, now):
+        self._errors.append((now, client_network(req.client)))
+        over_limit = len(self._errors) == ERRORS_MAX and now - self._errors[0][0] <= ERRORS_WITHIN_S
+        if not over_limit or now - self._logged_at >= ERRORS_WITHIN_S:
+            self._logged_at = now
+            self._log_failure(hook, error, req.request_id)
+        if over_limit and not self._is_client_specific(error, now):
             self._errors.clear()
-            self.off_until = now + OFF_S
-            self.on_off(self, described(error))
-        return None if self.open else self.refusal()
+            self.disabled_until = now + DISABLED_S
+            self.on_disable(self, format_error(error))
+        return None if self.fail_open else self.error_reply()
 
-    def _is_due_to_some(self, error: BaseException, now: float) -> bool:
+    def _is_client_specific(self, error: BaseException, now: float) -> bool:
         """
         Whether only some clients seem to cause the failures, so the plugin should stay enabled.
         """
-        if now - self.well_at < ERRORS_WITHIN_S:
+        if now - self.last_success < ERRORS_WITHIN_S:
             return True
         # The route may have had only one client recently. A timeout is never excused in this way,
         # because a plugin that hangs delays every client.
         one = len({client for _, client in self._errors}) == 1
-        return one and self.well_at > -ERRORS_WITHIN_S and not isinstance(error, TimeoutError)
+        return one and self.last_success > -ERRORS_WITHIN_S and not isinstance(error, TimeoutError)
 
-    def _say(self, hook: str, error: BaseException, request_id: str) -> None:
-        line = line_in(error, self.file)
-        place = f"{self.file}:{line}" if line else self.file
+    def _log_failure(self, hook: str, error: BaseException, request_id: str) -> None:
+        line = traceback_line(error, self.file)
+        location = f"{self.file}:{line}" if line else self.file
         self._log.error(
             "plugin %s (%s) failed in %s at %s, request %s: %s",
-            *(self.name, self.place, hook, place, request_id, described(error)),
+            *(self.name, self.config_path, hook, location, request_id, format_error(error)),
         )
         self._log.debug("%s", "".join(traceback.format_exception(error)))
 
-    def checked(self, hook: str, outcome: Any, req: Request) -> Outcome:
+    def validate_result(self, hook: str, outcome: Any, req: Request) -> HookResult:
         """Return a hook's result if its type is valid, and otherwise treat it as a failure."""
         if outcome is None or isinstance(outcome, Reply) or isawaitable(outcome):
             return outcome
-        what = type(outcome).__name__
-        return self.failed(hook, TypeError(f"the hook returned {what} instead of reply(...)"), req)
+        type_name = type(outcome).__name__
+        return self.handle_failure(
+            hook, TypeError(f"the hook returned {type_name} instead of reply(...)"), req
+        )
 
-    def refusal(self) -> Reply:
+    def error_reply(self) -> Reply:
         """Return the 500 reply for a plugin that fails closed."""
         return Reply(500, "plugin_error", f"plugin {self.name} failed")
 
-    def timed(self, hook: str, seconds: float, req: Request) -> None:
+    def record_duration(self, hook: str, seconds: float, req: Request) -> None:
         """Record the duration of a hook call that was slow or was sampled for metrics."""
-        if req.sampled and (base := self._seconds.get(hook)) is not None:
+        if req.sampled and (base := self._histograms.get(hook)) is not None:
             view = self._meters.view
             view[base + bisect_left(BOUNDS, seconds)] += 1
             view[base + SUM] += int(seconds * 1e6)
@@ -154,81 +156,87 @@ class LivePlugin:
     def _log_slow(self, hook: str, seconds: float, request_id: str) -> None:
         """Warn that a hook is repeatedly blocking the event loop."""
         now = monotonic()
-        again, self._slow_at = now - self._slow_at <= SLOW_AGAIN_S, now
+        again, self._slow_at = now - self._slow_at <= SLOW_WINDOW_S, now
         # A single slow call may only mean that the process was preempted.
         if again and now - self._slow_logged_at >= SLOW_LOGGED_EVERY_S:
             self._slow_logged_at = now
             self._log.warning(
                 "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that "
                 "time",
-                *(self.name, self.place, seconds * 1000, hook, request_id),
+                *(self.name, self.config_path, seconds * 1000, hook, request_id),
             )
 
 
-class Chain:
+class PluginChain:
     """The ordered plugins for the requests of one listener and route."""
 
     __slots__ = (
-        "_asking",
-        "_finishing",
-        "_responding",
+        "_finish_hooks",
+        "_request_hooks",
+        "_response_hooks",
         "cookies",
-        "finishes",
-        "lives",
-        "replaced",
-        "responds",
-        "running",
+        "has_finish_hooks",
+        "has_late_hooks",
+        "in_flight",
+        "plugins",
+        "replaced_statuses",
         "sampling",
-        "tells",
-        "withheld",
+        "sees_response",
+        "stripped_headers",
     )
 
     def __init__(
         self,
-        lives: Sequence[LivePlugin],
-        withheld: Iterable[str] = (),
+        plugins: Sequence[LoadedPlugin],
+        stripped: Iterable[str] = (),
         replaced: Iterable[int] = (),
         cookies: Iterable[str] = (),
     ) -> None:
-        self.lives = tuple(lives)
-        self.replaced = frozenset(replaced)  # Backend statuses that get a custom error page.
-        self.withheld = tuple(withheld)  # Identity headers to strip from client requests.
+        self.plugins = tuple(plugins)
+        self.replaced_statuses = frozenset(
+            replaced
+        )  # Backend statuses that get a custom error page.
+        self.stripped_headers = tuple(stripped)  # Identity headers to strip from client requests.
         # Other plugins' private cookies.
         self.cookies = frozenset(each.encode() for each in cookies)
-        self.running = 0  # In-flight requests that use this chain.
+        self.in_flight = 0  # In-flight requests that use this chain.
         self.sampling = False  # Time the next request's hooks for the metrics.
-        self._asking: tuple[tuple[RequestHook, LivePlugin, int], ...] = ()
-        self._responding: tuple[tuple[ResponseHook, LivePlugin, int], ...] = ()
-        self._finishing: tuple[tuple[Callable[[Request, Result], None], LivePlugin, int], ...] = ()
-        self.arrange(monotonic())
+        self._request_hooks: tuple[tuple[RequestHook, LoadedPlugin, int], ...] = ()
+        self._response_hooks: tuple[tuple[ResponseHook, LoadedPlugin, int], ...] = ()
+        self._finish_hooks: tuple[
+            tuple[Callable[[Request, Result], None], LoadedPlugin, int], ...
+        ] = ()
+        self.rebuild_hooks(monotonic())
 
-    def arrange(self, now: float) -> None:
+    def rebuild_hooks(self, now: float) -> None:
         """
         Rebuild the hook lists. A disabled plugin is skipped, or returns 500 if it fails closed.
         """
-        asking, responding, finishing = [], [], []
-        for at, live in enumerate(self.lives):
-            plugin: Any = live.plugin
-            if live.off_until > now:
-                if not live.open:
-                    asking.append((_refuse(live), live, at))
+        on_request, on_response, on_finish = [], [], []
+        for at, loaded in enumerate(self.plugins):
+            plugin: Any = loaded.plugin
+            if loaded.disabled_until > now:
+                if not loaded.fail_open:
+                    on_request.append((_make_reject_hook(loaded), loaded, at))
                 if hasattr(plugin, "on_finish"):
-                    finishing.append((_tell_late(live), live, at))
+                    on_finish.append((_make_late_finish_hook(loaded), loaded, at))
                 continue
             if hasattr(plugin, "on_request"):
-                asking.append((plugin.on_request, live, at))
+                on_request.append((plugin.on_request, loaded, at))
             if hasattr(plugin, "on_response"):
-                responding.append((plugin.on_response, live, at))
+                on_response.append((plugin.on_response, loaded, at))
             if hasattr(plugin, "on_finish"):
-                finishing.append((plugin.on_finish, live, at))
-        self._asking = tuple(asking)
-        self._responding = tuple(reversed(responding))
-        self._finishing = tuple(reversed(finishing))
-        self.responds = bool(responding or self.replaced)  # The chain needs to see responses.
-        self.finishes = bool(finishing)  # The chain has `on_finish` hooks.
-        self.tells = self.responds or self.finishes
+                on_finish.append((plugin.on_finish, loaded, at))
+        self._request_hooks = tuple(on_request)
+        self._response_hooks = tuple(reversed(on_response))
+        self._finish_hooks = tuple(reversed(on_finish))
+        self.sees_response = bool(
+            on_response or self.replaced_statuses
+        )  # The chain needs to see responses.
+        self.has_finish_hooks = bool(on_finish)  # The chain has `on_finish` hooks.
+        self.has_late_hooks = self.sees_response or self.has_finish_hooks
 
-    def ask(self, req: Request, after: int = -1) -> Outcome:
+    def run_request_hooks(self, req: Request, after: int = -1) -> HookResult:
         """
         Run the `on_request` hooks of the plugins after index `after`.
 
@@ -237,89 +245,91 @@ class Chain:
         `after`.
         """
         state: RequestState = req  # The same object, typed for faster attribute access.
-        asking = self._asking
+        on_request = self._request_hooks
         if after >= 0:
-            asking = tuple(each for each in asking if each[2] > after)
+            on_request = tuple(each for each in on_request if each[2] > after)
         if self.sampling:
             self.sampling = False
             state.sampled = True
         sampled = state.sampled
-        before = monotonic() if asking else 0.0
-        for hook, live, at in asking:
+        before = monotonic() if on_request else 0.0
+        for hook, loaded, at in on_request:
             try:
                 outcome = hook(req)
                 if outcome is None or outcome.__class__ is Reply:
-                    live.well_at = before
-            except FAILURES as error:
-                outcome = live.failed("on_request", error, req)
+                    loaded.last_success = before
+            except PLUGIN_FAILURES as error:
+                outcome = loaded.handle_failure("on_request", error, req)
             now = monotonic()
             if now - before > SLOW_S or sampled:
-                live.timed("on_request", now - before, req)
+                loaded.record_duration("on_request", now - before, req)
             if outcome is not None:
-                state.asked = at
+                state.request_index = at
                 if outcome.__class__ is not Reply:
-                    outcome = live.checked("on_request", outcome, req)
+                    outcome = loaded.validate_result("on_request", outcome, req)
                 if outcome is not None:
                     return outcome
             before = now
-        state.asked = len(self.lives)
+        state.request_index = len(self.plugins)
         return None
 
-    def respond(self, req: Request, res: Response, after: int | None = None) -> Outcome:
+    def run_response_hooks(
+        self, req: Request, res: Response, after: int | None = None
+    ) -> HookResult:
         """Run `on_response` in reverse order, for the plugins that saw the request."""
         state: RequestState = req
         before = monotonic()
-        last = state.asked if after is None else after - 1
-        for hook, live, at in self._responding:
+        last = state.request_index if after is None else after - 1
+        for hook, loaded, at in self._response_hooks:
             if at > last:
                 continue
-            state.answering = at
+            state.response_index = at
             try:
                 outcome = hook(req, res)
                 if outcome is None or outcome.__class__ is Reply:
-                    live.well_at = before
-            except FAILURES as error:
-                outcome = live.failed("on_response", error, req)
+                    loaded.last_success = before
+            except PLUGIN_FAILURES as error:
+                outcome = loaded.handle_failure("on_response", error, req)
             now = monotonic()
             if now - before > SLOW_S or state.sampled:
-                live.timed("on_response", now - before, req)
+                loaded.record_duration("on_response", now - before, req)
             if outcome is not None and outcome.__class__ is not Reply:
-                outcome = live.checked("on_response", outcome, req)
+                outcome = loaded.validate_result("on_response", outcome, req)
             if outcome is not None:
                 return outcome
             before = now
         return None
 
-    def finish(self, req: Request, end: Result) -> None:
+    def run_finish_hooks(self, req: Request, result: Result) -> None:
         """Run `on_finish` in reverse order, for the plugins that saw the request."""
         before = monotonic()
-        for hook, live, at in self._finishing:
-            if at > req.asked:
+        for hook, loaded, at in self._finish_hooks:
+            if at > req.request_index:
                 continue
             try:
-                hook(req, end)
-            except FAILURES as error:
-                live.failed("on_finish", error, req)
+                hook(req, result)
+            except PLUGIN_FAILURES as error:
+                loaded.handle_failure("on_finish", error, req)
             now = monotonic()
             if now - before > SLOW_S or req.sampled:
-                live.timed("on_finish", now - before, req)
+                loaded.record_duration("on_finish", now - before, req)
             before = now
 
 
-def _refuse(live: LivePlugin) -> RequestHook:
+def _make_reject_hook(loaded: LoadedPlugin) -> RequestHook:
     def refuse(_: Request) -> Reply:
-        return live.refusal()
+        return loaded.error_reply()
 
     return refuse
 
 
-def _tell_late(live: LivePlugin) -> Callable[[Request, Result], None]:
+def _make_late_finish_hook(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:
     """Wrap `on_finish` so that it runs only for requests begun before the plugin was disabled."""
-    plugin: Any = live.plugin
-    since = live.off_until - OFF_S
+    plugin: Any = loaded.plugin
+    since = loaded.disabled_until - DISABLED_S
 
-    def tell(req: Request, end: Result) -> None:
-        if monotonic() - end.seconds < since:
-            plugin.on_finish(req, end)
+    def on_finish(req: Request, result: Result) -> None:
+        if monotonic() - result.seconds < since:
+            plugin.on_finish(req, result)
 
-    return tell
+    return on_finish

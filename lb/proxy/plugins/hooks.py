@@ -19,34 +19,34 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from lb.balance.retry import REPLAY_BYTES_MAX, Failure
-from lb.http.error_pages import on_page
-from lb.http.header_lists import without_cookies
-from lb.http.local_reply import REASONS, Reply, body_of, has_body
-from lb.http.message import RequestHead, ResponseHead, field_values, made_head
-from lb.http1.framing import BodyReader, Octets
-from lb.http1.parser import altered
-from lb.http2.grpc import converses
+from lb.http.error_pages import render_error_page
+from lb.http.header_lists import remove_cookies
+from lb.http.local_reply import REASONS, Reply, has_body, reply_body
+from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_values
+from lb.http1.framing import BodyReader, BytesLike
+from lb.http1.parser import modify_request
+from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Request, Response, Result, Transform, Try
-from lb.plugin.loader import FAILURES, contained
+from lb.plugin.loader import PLUGIN_FAILURES, await_guarded
 from lb.plugin.message_state import RequestState, ResponseState
-from lb.proxy.bodies.filters import ResponseStage
+from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.exchange import Exchange
-from lb.proxy.plugins.chain import Chain, LivePlugin, Outcome
+from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
 
 if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
 
-HOOK_SECONDS_MAX = 30.0  # Timeout for an async hook. Not Final: tests patch it.
+HOOK_TIMEOUT_S = 30.0  # Timeout for an async hook. Not Final: tests patch it.
 # Bytes of a discarded response to read so that its connection can be reused.
 REPLACED_BYTES_MAX: Final = 64 * 1024
 # Copied to custom error pages.
-_KEPT_OF_ERRORS: Final = ("Allow", "Retry-After", "WWW-Authenticate")
+_ERROR_PAGE_HEADERS: Final = ("Allow", "Retry-After", "WWW-Authenticate")
 
-Then = Callable[[Reply | None], None]
+ReplyCallback = Callable[[Reply | None], None]
 
 
-def open_with_plugins(
-    exchange: Exchange, chain: Chain, key: bytes, otherwise: Reply | None = None
+def run_request_plugins(
+    exchange: Exchange, chain: PluginChain, key: bytes, fallback: Reply | None = None
 ) -> None:
     """
     Run the `on_request` hooks, and then continue with the request.
@@ -58,48 +58,50 @@ def open_with_plugins(
         exchange: The request.
         chain: The plugins of its listener and route.
         key: The hash key, for hash load balancing.
-        otherwise: A local reply to send, instead of proxying, if no plugin replies.
+        fallback: A local reply to send, instead of proxying, if no plugin replies.
     """
     req = Request(exchange)
-    if chain.withheld:  # Strip them even from a trusted proxy, which forwards its clients' headers.
-        for name in chain.withheld:
+    if (
+        chain.stripped_headers
+    ):  # Strip them even from a trusted proxy, which forwards its clients' headers.
+        for name in chain.stripped_headers:
             req.headers.remove(name)
     if chain.cookies and any(name in exchange.head.fields.block for name in chain.cookies):
         _drop_cookies(req, chain.cookies)
-    outcome = chain.ask(req)
-    if outcome is not None or chain.tells or not _as_it_came(req, exchange):
+    outcome = chain.run_request_hooks(req)
+    if outcome is not None or chain.has_late_hooks or not _is_unmodified(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
-        hooked.begin(outcome, key, otherwise)
-    elif otherwise is not None:
-        exchange.answer(otherwise)
+        hooked.begin(outcome, key, fallback)
+    elif fallback is not None:
+        exchange.respond(fallback)
     else:
-        exchange.look(key)
+        exchange.dispatch(key)
 
 
 def _drop_cookies(req: Request, names: Collection[bytes]) -> None:
     """Strip the private cookies of other plugins, which a backend could replay elsewhere."""
-    kept = without_cookies(req.headers.all("cookie"), [name.decode() for name in names])
-    if kept is not None:
-        req.headers.set("Cookie", kept)
+    remaining = remove_cookies(req.headers.all("cookie"), [name.decode() for name in names])
+    if remaining is not None:
+        req.headers.set("Cookie", remaining)
     else:
         req.headers.remove("cookie")
 
 
-def _as_it_came(req: RequestState, exchange: Exchange) -> bool:
+def _is_unmodified(req: RequestState, exchange: Exchange) -> bool:
     headers = req._headers
     if req.touched or headers is None:
         return not req.touched
     if headers.changed:
         return False
     # The names of headers that plugins claimed are still needed if a client could smuggle them in
-    # by another spelling or in trailers. See `metadata_of` and `request_trailers`.
+    # by another spelling or in trailers. See `underscore_headers` and `filter_request_trailers`.
     upstream = exchange.upstream
     passes = upstream is not None and upstream.policy.underscores_in_headers
     passes = passes or bool(exchange.head.fields.trailer)
-    return not (headers.claimed and (passes or converses(headers.kept)))
+    return not (headers.claimed and (passes or may_be_streaming_rpc(headers.forwarded)))
 
 
-class PluginHooks(ResponseStage):
+class PluginHooks(ResponseFilter):
     """
     Runs a chain's request, response and finish hooks for one request.
 
@@ -110,90 +112,100 @@ class PluginHooks(ResponseStage):
 
     # Class-level defaults, so that requests that never use these do not pay to initialise them.
     plugin = ""  # The name of the plugin that replied.
-    _aside: list[Callable[[], None]] | None = None  # Response events queued during an async hook.
-    _early: list[tuple[bytes, bool]] | None = None  # Body data received during async `on_request`.
-    _outward: tuple[Transform, ...] = ()
+    _deferred: list[Callable[[], None]] | None = (
+        None  # Response events queued during an async hook.
+    )
+    _early_body: list[tuple[bytes, bool]] | None = (
+        None  # Body data received during async `on_request`.
+    )
+    _transforms: tuple[Transform, ...] = ()
     _tries: tuple[Try, ...] = ()
     # A replacement reply, sent after the backend's response ends so that the connection is
     # reusable.
-    _instead_of: Reply | None = None
-    _unwanted = 0  # Bytes of the discarded response that have been read.
-    _shown = False  # The `on_response` hooks have run or are running.
-    _waited: asyncio.Future[Reply | None] | None = None
-    _wait_ends: asyncio.TimerHandle | None = None
+    _replacement: Reply | None = None
+    _discarded = 0  # Bytes of the discarded response that have been read.
+    _response_hooked = False  # The `on_response` hooks have run or are running.
+    _pending: asyncio.Future[Reply | None] | None = None
+    _hook_timer: asyncio.TimerHandle | None = None
 
-    def __init__(self, exchange: Exchange, chain: Chain, req: Request) -> None:
+    def __init__(self, exchange: Exchange, chain: PluginChain, req: Request) -> None:
         self._exchange = exchange
         self._chain = chain
         self._req = req
         self._state: RequestState = req  # The same object, typed for faster attribute access.
-        chain.running += 1
+        chain.in_flight += 1
         if exchange.upstream is not None:
-            exchange.upstream.expected += 1
-        exchange.inlet = self
-        if chain.responds:
-            exchange.precede(self)
+            exchange.upstream.in_plugins += 1
+        exchange.request_filter = self
+        if chain.sees_response:
+            exchange.prepend_filter(self)
 
     # The request phase.
 
-    def begin(self, outcome: Outcome, key: bytes, otherwise: Reply | None) -> None:
+    def begin(self, outcome: HookResult, key: bytes, fallback: Reply | None) -> None:
         """Continue from `outcome`, the result of the first pass over the `on_request` hooks."""
-        self._instead = key, otherwise
-        if outcome is None and otherwise is None and _as_it_came(self._req, self._exchange):
-            self._exchange.inlet = None
-            self._exchange.look(key)
+        self._dispatch_args = key, fallback
+        if outcome is None and fallback is None and _is_unmodified(self._req, self._exchange):
+            self._exchange.request_filter = None
+            self._exchange.dispatch(key)
         else:
-            self._go_on_asking(outcome)
+            self._handle_request_outcome(outcome)
 
-    def _go_on_asking(self, outcome: Outcome) -> None:
+    def _handle_request_outcome(self, outcome: HookResult) -> None:
         if isinstance(outcome, Reply):
-            self.plugin = self._chain.lives[self._req.asked].name
-            self._exchange.answer(outcome)
+            self.plugin = self._chain.plugins[self._req.request_index].name
+            self._exchange.respond(outcome)
         elif outcome is None:
-            self._enter()
+            self._forward_request()
         else:
-            self._wait("on_request", self._req.asked, outcome, self._asked_on)
+            self._start_async_hook(
+                "on_request", self._req.request_index, outcome, self._resume_request_hooks
+            )
 
-    def _asked_on(self, reply: Reply | None) -> None:
+    def _resume_request_hooks(self, reply: Reply | None) -> None:
         if reply is not None:
-            self._go_on_asking(reply)
+            self._handle_request_outcome(reply)
         else:
-            self._go_on_asking(self._chain.ask(self._req, self._req.asked))
+            self._handle_request_outcome(
+                self._chain.run_request_hooks(self._req, self._req.request_index)
+            )
 
-    def _enter(self) -> None:
+    def _forward_request(self) -> None:
         """Apply the plugins' changes to the request, and forward it."""
-        key, otherwise = self._instead
+        key, fallback = self._dispatch_args
         exchange, req = self._exchange, self._req
         upstream = exchange.upstream
-        if otherwise is not None:
-            exchange.answer(otherwise)
+        if fallback is not None:
+            exchange.respond(fallback)
             return
         if req._id is not None:
             exchange.request_id = req._id.encode()
-        exchange.alter(_altered_request(exchange.head, req))
-        early = self._take_early()
+        exchange.replace_request_head(_apply_request_changes(exchange.head, req))
+        early = self._take_early_body()
         for payload, whole in early or ():
             # The transforms and the body framing were not known until now.
-            self.request_data(payload, whole=whole)
-            if exchange.over or self._shown:  # A local reply is already in progress.
+            self.on_request_data(payload, end_stream=whole)
+            if (
+                exchange.is_finished or self._response_hooked
+            ):  # A local reply is already in progress.
                 return
         if req.new_body is not None:
             exchange.replace_body(req.new_body)
         elif not req.transforms:
-            exchange.inlet = None
+            exchange.request_filter = None
         preferred, now = None, monotonic()
-        barred: Sequence[LiveEndpoint] = ()
+        excluded: Sequence[LiveEndpoint] = ()
         if upstream is not None:
-            barred = upstream.endpoints_of(req.forbidden) if req.forbidden else ()
+            excluded = upstream.endpoints_of(req.forbidden) if req.forbidden else ()
             if req.preferred:
-                preferred = upstream.usable(req.preferred, barred, key, now)
-        exchange.look(key, preferred, barred, now)
+                preferred = upstream.pick_preferred(req.preferred, excluded, key, now)
+        exchange.dispatch(key, preferred, excluded, now)
 
-    def _take_early(self) -> list[tuple[bytes, bool]] | None:
+    def _take_early_body(self) -> list[tuple[bytes, bool]] | None:
         """Stop buffering the request body, and return the data that was buffered."""
-        early, self._early = self._early, None
+        early, self._early_body = self._early_body, None
         if early:
-            self._exchange.worker.room += sum(len(payload) for payload, _ in early)
+            self._exchange.worker.buffer_budget += sum(len(payload) for payload, _ in early)
         return early
 
     # Called by `Exchange` and the previous response stage.
@@ -207,319 +219,332 @@ class PluginHooks(ResponseStage):
     @property
     def holds_response(self) -> bool:
         """Whether the backend is paused until a hook has finished with the response headers."""
-        return self._aside is not None
+        return self._deferred is not None
 
-    def request_data(self, payload: bytes, *, whole: bool) -> None:
+    def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
         """Pass request body data through the plugins' transforms, and forward it."""
         exchange, req = self._exchange, self._req
-        if self._early is not None:
-            self._early.append((payload, whole))
-            exchange.worker.room -= len(payload)
-            if exchange.bytes_in > REPLAY_BYTES_MAX or exchange.worker.room < 0:
-                exchange.hold_request()  # Pause reading until a backend is connected.
+        if self._early_body is not None:
+            self._early_body.append((payload, end_stream))
+            exchange.worker.buffer_budget -= len(payload)
+            if exchange.bytes_in > REPLAY_BYTES_MAX or exchange.worker.buffer_budget < 0:
+                exchange.pause_request()  # Pause reading until a backend is connected.
             return
         if req.new_body is not None:
             return  # A plugin has replaced the body, so the original is discarded.
         if req.transforms:
             try:
-                payload = (_through if whole else _passed)(req.transforms, payload)
-            except FAILURES as error:
+                payload = (_transform_last_chunk if end_stream else _transform_chunk)(
+                    req.transforms, payload
+                )
+            except PLUGIN_FAILURES as error:
                 self._transform_failed("on_request", error)
                 return
-            if not payload and not whole:
+            if not payload and not end_stream:
                 return
-        exchange.forward_request_data(payload, whole=whole)
+        exchange.forward_request_data(payload, end_stream=end_stream)
 
     def send_reply(self, reply: Reply) -> None:
         """Run the `on_response` hooks on a local reply, and send the result."""
-        if self._shown or not self._chain.responds or self._req.asked < 0:
-            self.after.send_reply(reply)
+        if self._response_hooked or not self._chain.sees_response or self._req.request_index < 0:
+            self.next_filter.send_reply(reply)
             return
-        self._shown = True
-        head = made_head(reply.status, reply.headers, len(body_of(reply)))
+        self._response_hooked = True
+        head = head_from_pairs(reply.status, reply.headers, len(reply_body(reply)))
         res = Response(head, "", has_body(reply, self._exchange.method))
 
-        def then(other: Reply | None) -> None:
-            self.after.send_reply(other or self._reworked(reply, res))
+        def on_done(other: Reply | None) -> None:
+            self.next_filter.send_reply(other or self._modified_reply(reply, res))
 
-        self._show(res, self._chain.respond(self._req, res), then)
+        self._await_response_hooks(res, self._chain.run_response_hooks(self._req, res), on_done)
 
     def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
         """Run the `on_response` hooks on the response headers."""
         chain, exchange = self._chain, self._exchange
-        if not chain.responds or self._shown:
-            self.after.send_head(head, body, payload, now)
+        if not chain.sees_response or self._response_hooked:
+            self.next_filter.send_head(head, body, payload, now)
             return
-        if head.status in chain.replaced and (page := self._page_for(head)) is not None:
-            self._replace(head, body, page, now)  # The hooks run on the error page instead.
+        if (
+            head.status in chain.replaced_statuses
+            and (page := self._error_page_for(head)) is not None
+        ):
+            self._replace_response(
+                head, body, page, now
+            )  # The hooks run on the error page instead.
             return
-        self._shown = True
+        self._response_hooked = True
         res = Response(head, exchange.backend_key, body is not None, exchange.endpoint_name)
-        outcome = chain.respond(self._req, res)
+        outcome = chain.run_response_hooks(self._req, res)
         if outcome is None:
-            self._pass_on(head, body, payload, now, res)
+            self._forward_response(head, body, payload, now, res)
             return
 
-        def then(reply: Reply | None) -> None:
+        def on_done(reply: Reply | None) -> None:
             if reply is not None:
-                self.plugin = chain.lives[self._req.answering].name
-                self._replace(head, body, reply, now)
+                self.plugin = chain.plugins[self._req.response_index].name
+                self._replace_response(head, body, reply, now)
             else:
-                self._pass_on(head, body, payload, now, res)
+                self._forward_response(head, body, payload, now, res)
 
-        self._show(res, outcome, then)
+        self._await_response_hooks(res, outcome, on_done)
 
-    def _page_for(self, head: ResponseHead) -> Reply | None:
+    def _error_page_for(self, head: ResponseHead) -> Reply | None:
         """Return the custom page for a backend's error, or None if the listener was removed."""
         exchange = self._exchange
-        listener, _, upstream = exchange.place
+        listener, _, upstream = exchange.route_labels
         page = exchange.worker.error_pages.get((listener, head.status))
         if page is None:
             return None
         fields = tuple(
             (name, value.decode("latin-1"))
-            for name in _KEPT_OF_ERRORS
-            for value in field_values(head.fields.kept, name.encode())
+            for name in _ERROR_PAGE_HEADERS
+            for value in header_values(head.fields.forwarded, name.encode())
         )
         reply = Reply(head.status, "ok", headers=fields)
-        return on_page(reply, page, exchange.request_id.decode("latin-1"), upstream)
+        return render_error_page(reply, page, exchange.request_id.decode("latin-1"), upstream)
 
-    def _replace(
+    def _replace_response(
         self, head: ResponseHead, body: BodyReader | None, reply: Reply, now: float
     ) -> None:
         """Replace the response. A short one is read to its end first, to reuse the connection."""
         length = head.fields.length
         if length < 0:  # An error response is unlikely to be an endless stream.
-            soon = head.status >= 400 and body is not None and not body.open_ended
+            drainable = head.status >= 400 and body is not None and not body.until_close
         else:
-            soon = length <= REPLACED_BYTES_MAX
-        if soon or body is None or body.ends_in(b""):
-            self._instead_of = reply
+            drainable = length <= REPLACED_BYTES_MAX
+        if drainable or body is None or body.would_complete(b""):
+            self._replacement = reply
         else:
             self._exchange.replace_response(reply, now)
 
-    def send_data(self, payload: Octets) -> None:
+    def send_data(self, payload: BytesLike) -> None:
         """Pass response body data through the plugins' transforms, and forward it."""
-        if self._aside is not None:
+        if self._deferred is not None:
             data = bytes(payload)
-            self._aside.append(lambda: self.send_data(data))
+            self._deferred.append(lambda: self.send_data(data))
             return
-        if self._instead_of is not None:
-            self._unwanted += len(payload)
-            if self._unwanted > REPLACED_BYTES_MAX:
-                self._exchange.replace_response(self._instead_of, monotonic())
+        if self._replacement is not None:
+            self._discarded += len(payload)
+            if self._discarded > REPLACED_BYTES_MAX:
+                self._exchange.replace_response(self._replacement, monotonic())
             return
-        if self._outward:
+        if self._transforms:
             try:
-                payload = _passed(self._outward, payload)
-            except FAILURES as error:
+                payload = _transform_chunk(self._transforms, payload)
+            except PLUGIN_FAILURES as error:
                 self._transform_failed("on_response", error)
                 return
         if payload:
-            self.after.send_data(payload)
+            self.next_filter.send_data(payload)
 
     def send_end(self, now: float) -> None:
         """Flush the response transforms, and end the response."""
-        if self._aside is not None:
-            self._aside.append(lambda: self.send_end(now))
+        if self._deferred is not None:
+            self._deferred.append(lambda: self.send_end(now))
             return
-        if self._instead_of is not None:
-            self._exchange.replace_response(self._instead_of, now)
+        if self._replacement is not None:
+            self._exchange.replace_response(self._replacement, now)
             return
-        if self._outward:
+        if self._transforms:
             try:
-                last = _through(self._outward, b"")
-            except FAILURES as error:
+                last = _transform_last_chunk(self._transforms, b"")
+            except PLUGIN_FAILURES as error:
                 self._transform_failed("on_response", error)
                 return
             if last:
-                self.after.send_data(last)
-        self.after.send_end(now)
+                self.next_filter.send_data(last)
+        self.next_filter.send_end(now)
 
-    def fail_try(self, failure: Failure, detail: str) -> None:
+    def fail_attempt(self, failure: Failure, detail: str) -> None:
         """Forward the failure of an attempt, after any response events that are queued."""
-        if self._aside is not None:
-            self._aside.append(lambda: self.fail_try(failure, detail))
-        elif self._instead_of is not None:
-            self._exchange.replace_response(self._instead_of, monotonic())
+        if self._deferred is not None:
+            self._deferred.append(lambda: self.fail_attempt(failure, detail))
+        elif self._replacement is not None:
+            self._exchange.replace_response(self._replacement, monotonic())
         else:
-            self.after.fail_try(failure, detail)
+            self.next_filter.fail_attempt(failure, detail)
 
-    def tried(self, backend: str, cause: str, began: float, now: float) -> None:
+    def record_attempt(self, backend: str, cause: str, began: float, now: float) -> None:
         """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
-        if self._chain.finishes:
+        if self._chain.has_finish_hooks:
             since = began - self._exchange.started
             self._tries += (Try(backend, cause, since, now - began),)
 
-    def ending(self) -> None:
+    def cancel_pending(self) -> None:
         """Cancel any pending hook, just before the request is counted and logged."""
-        self._take_early()
-        if self._wait_ends is not None:
-            self._stop_waiting()
-        own = self._state._id
-        if own is not None:
+        self._take_early_body()
+        if self._hook_timer is not None:
+            self._cancel_hook()
+        plugin_id = self._state._id
+        if plugin_id is not None:
             # Log it even if the request was not forwarded.
-            self._exchange.request_id = own.encode()
+            self._exchange.request_id = plugin_id.encode()
 
-    def ended(self, end: str, now: float) -> None:
-        """Run the `on_finish` hooks. `end` is the request's outcome."""
+    def run_finish_hooks(self, outcome: str, now: float) -> None:
+        """Run the `on_finish` hooks. `outcome` is the request's outcome."""
         chain, exchange = self._chain, self._exchange
-        chain.running -= 1
+        chain.in_flight -= 1
         if exchange.upstream is not None:
-            exchange.upstream.expected -= 1
-        if chain.finishes and self._state.asked >= 0:
-            chain.finish(
+            exchange.upstream.in_plugins -= 1
+        if chain.has_finish_hooks and self._state.request_index >= 0:
+            chain.run_finish_hooks(
                 self._req,
                 Result(
                     exchange.status,
-                    end,
+                    outcome,
                     now - exchange.started,
                     exchange.bytes_in,
                     exchange.bytes_out,
                     exchange.backend_key,
-                    exchange.place[2],
+                    exchange.route_labels[2],
                     self._tries,
                 ),
             )
 
     # Applying the plugins' changes to responses.
 
-    def _reworked(self, reply: Reply, res: Response) -> Reply:
+    def _modified_reply(self, reply: Reply, res: Response) -> Reply:
         """Return a local reply with the plugins' changes applied."""
         fields = tuple(res.headers) if res._headers is not None else reply.headers
         body: str | bytes | None = reply.body
         if res.transforms and res.has_body:
             try:
-                body = _through(res.transforms, body_of(reply))
-            except FAILURES as error:
-                return self._blame("on_response", error) or reply
+                body = _transform_last_chunk(res.transforms, reply_body(reply))
+            except PLUGIN_FAILURES as error:
+                return self._attribute_failure("on_response", error) or reply
         elif res.status != reply.status:
-            body = body_of(reply)
+            body = reply_body(reply)
         return replace(reply, status=res.status, headers=fields, body=body)
 
-    def _pass_on(
+    def _forward_response(
         self,
         head: ResponseHead,
         body: BodyReader | None,
-        payload: Octets,
+        payload: BytesLike,
         now: float,
         res: ResponseState,
     ) -> None:
         """Forward a response with the plugins' changes applied."""
         if res.transforms and body is not None:
             try:
-                payload = _passed(res.transforms, payload)
-            except FAILURES as error:
+                payload = _transform_chunk(res.transforms, payload)
+            except PLUGIN_FAILURES as error:
                 self._transform_failed("on_response", error)
                 return
-            self._outward = res.transforms
+            self._transforms = res.transforms
         changed = res._headers is not None and res._headers.changed
         if changed or res.new_status or res.resized:
-            head = _altered_response(head, res, has_body=body is not None)
-        self.after.send_head(head, body, payload, now)
-        if not self._outward and self._aside is None:
-            self._exchange.leave(self)
+            head = _apply_response_changes(head, res, has_body=body is not None)
+        self.next_filter.send_head(head, body, payload, now)
+        if not self._transforms and self._deferred is None:
+            self._exchange.remove_filter(self)
 
     # Async hooks.
 
-    def _show(self, res: Response, outcome: Outcome, then: Then) -> None:
-        """Call `then` once all `on_response` hooks have finished, or one of them has replied."""
+    def _await_response_hooks(
+        self, res: Response, outcome: HookResult, on_done: ReplyCallback
+    ) -> None:
+        """Call `on_done` once all `on_response` hooks have finished, or one of them has replied."""
         if outcome is None or isinstance(outcome, Reply):
-            then(outcome)
+            on_done(outcome)
             return
 
-        def shown_on(reply: Reply | None) -> None:
+        def resume_hooks(reply: Reply | None) -> None:
             if reply is not None:
-                then(reply)
+                on_done(reply)
             else:
-                at = self._req.answering
-                self._show(res, self._chain.respond(self._req, res, at), then)
+                at = self._req.response_index
+                self._await_response_hooks(
+                    res, self._chain.run_response_hooks(self._req, res, at), on_done
+                )
 
-        self._wait("on_response", self._req.answering, outcome, shown_on)
+        self._start_async_hook("on_response", self._req.response_index, outcome, resume_hooks)
 
-    def _wait(self, hook: str, at: int, work: Awaitable[Reply | None], then: Then) -> None:
-        """Run an async hook as a task. `then` receives its reply, an error reply, or None."""
-        if self._wait_ends is not None:
-            self._stop_waiting()  # The pending hook is obsolete, because a local reply took over.
+    def _start_async_hook(
+        self, hook: str, at: int, work: Awaitable[Reply | None], on_done: ReplyCallback
+    ) -> None:
+        """Run an async hook as a task. `on_done` receives its reply, an error reply, or None."""
+        if self._hook_timer is not None:
+            self._cancel_hook()  # The pending hook is obsolete, because a local reply took over.
         loop = asyncio.get_running_loop()
-        live = self._chain.lives[at]
-        if hook == "on_request" and self._early is None:
-            self._early = []
+        loaded = self._chain.plugins[at]
+        if hook == "on_request" and self._early_body is None:
+            self._early_body = []
         if hook == "on_response":
-            self._aside = [] if self._aside is None else self._aside
+            self._deferred = [] if self._deferred is None else self._deferred
             self._exchange.pause_backend()
-        future = loop.create_task(contained(work))
+        future = loop.create_task(await_guarded(work))
         if isinstance(work, Coroutine):
             # Avoid a "never awaited" warning if the task is cancelled before it starts.
             future.add_done_callback(lambda _: work.close())
-        self._waited = future
-        self._wait_ends = loop.call_later(HOOK_SECONDS_MAX, future.cancel)
-        future.add_done_callback(lambda done: self._waited_for(done, hook, live, then))
+        self._pending = future
+        self._hook_timer = loop.call_later(HOOK_TIMEOUT_S, future.cancel)
+        future.add_done_callback(lambda done: self._on_hook_done(done, hook, loaded, on_done))
 
-    def _waited_for(
-        self, done: asyncio.Future[Any], hook: str, live: LivePlugin, then: Then
+    def _on_hook_done(
+        self, done: asyncio.Future[Any], hook: str, loaded: LoadedPlugin, on_done: ReplyCallback
     ) -> None:
-        if self._waited is not done:
+        if self._pending is not done:
             if not done.cancelled():
                 done.exception()  # The result is obsolete. Mark any exception as retrieved.
             return
-        self._waited = None
-        if self._wait_ends is not None:
-            self._wait_ends.cancel()
-            self._wait_ends = None
+        self._pending = None
+        if self._hook_timer is not None:
+            self._hook_timer.cancel()
+            self._hook_timer = None
         error: BaseException | None
         if done.cancelled():
-            error = TimeoutError(f"the hook did not return within {HOOK_SECONDS_MAX:g} s")
+            error = TimeoutError(f"the hook did not return within {HOOK_TIMEOUT_S:g} s")
         else:
             error = done.exception()
         if error is not None:
-            reply = live.failed(hook, error, self._req)
+            reply = loaded.handle_failure(hook, error, self._req)
         else:
             result = done.result()
             if result is None or isinstance(result, Reply):
-                live.well_at = monotonic()
-            given = live.checked(hook, result, self._req)
-            reply = given if isinstance(given, Reply) else None
-        aside, self._aside = self._aside, None
-        then(reply)
-        for each in aside or ():
-            if not self._exchange.over:
+                loaded.last_success = monotonic()
+            value = loaded.validate_result(hook, result, self._req)
+            reply = value if isinstance(value, Reply) else None
+        deferred, self._deferred = self._deferred, None
+        on_done(reply)
+        for each in deferred or ():
+            if not self._exchange.is_finished:
                 each()
-        if aside is not None and not self._exchange.over:
-            self._resume()
+        if deferred is not None and not self._exchange.is_finished:
+            self._resume_response()
 
-    def _resume(self) -> None:
-        """Resume the response unless another hook is pending, so that `_aside` stays bounded."""
-        if self._aside is None:
+    def _resume_response(self) -> None:
+        """Resume the response unless another hook is pending, so that `_deferred` stays bounded."""
+        if self._deferred is None:
             self._exchange.resume_response()
 
     # Failures and cancellation.
 
-    def _blame(self, hook: str, error: BaseException) -> Reply | None:
+    def _attribute_failure(self, hook: str, error: BaseException) -> Reply | None:
         """Attribute a transform's failure to the last plugin that ran, as its owner is unknown."""
-        at = self._req.answering if hook == "on_response" else self._req.asked
-        live = self._chain.lives[min(max(at, 0), len(self._chain.lives) - 1)]
-        return live.failed(hook, error, self._req)
+        at = self._req.response_index if hook == "on_response" else self._req.request_index
+        loaded = self._chain.plugins[min(max(at, 0), len(self._chain.plugins) - 1)]
+        return loaded.handle_failure(hook, error, self._req)
 
     def _transform_failed(self, hook: str, error: BaseException) -> None:
         """End the request even if the plugin fails open, since the body is partly transformed."""
-        reply = self._blame(hook, error)
+        reply = self._attribute_failure(hook, error)
         self._exchange.end_early(
             reply or Reply(500, "plugin_error", "a plugin failed while processing a body")
         )
 
-    def _stop_waiting(self) -> None:
-        waited, self._waited = self._waited, None
-        if waited is not None:
-            waited.cancel()
-        if self._wait_ends is not None:
-            self._wait_ends.cancel()
-            self._wait_ends = None
+    def _cancel_hook(self) -> None:
+        pending, self._pending = self._pending, None
+        if pending is not None:
+            pending.cancel()
+        if self._hook_timer is not None:
+            self._hook_timer.cancel()
+            self._hook_timer = None
 
 
-def _altered_request(head: RequestHead, req: RequestState) -> RequestHead:
+def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:
     fields, headers = head.fields, req._headers
     length, chunked = fields.length, fields.chunked
     if req.new_body is not None:
@@ -529,22 +554,24 @@ def _altered_request(head: RequestHead, req: RequestState) -> RequestHead:
     changed = headers is not None and headers.changed
     if not (changed or req.new_target or req.new_host) and length == fields.length:
         return head
-    return altered(
+    return modify_request(
         head,
         target=req.new_target or head.target,
-        kept=headers.kept if headers is not None else fields.kept,
+        forwarded=headers.forwarded if headers is not None else fields.forwarded,
         host=req.new_host or fields.host,
         length=length,
         chunked=chunked,
     )
 
 
-def _altered_response(head: ResponseHead, res: ResponseState, *, has_body: bool) -> ResponseHead:
+def _apply_response_changes(
+    head: ResponseHead, res: ResponseState, *, has_body: bool
+) -> ResponseHead:
     fields = head.fields.copy()
     if res._headers is not None:
-        fields.kept = res._headers.kept
+        fields.forwarded = res._headers.forwarded
         if "date" in res._headers.claimed:
-            fields.dated = "date" in res._headers
+            fields.has_date = "date" in res._headers
     if res.resized:
         fields.length = -1
         fields.chunked = has_body
@@ -552,28 +579,28 @@ def _altered_response(head: ResponseHead, res: ResponseState, *, has_body: bool)
     if res.new_status:
         status = res.new_status
         text = b"%d %b" % (status, REASONS.get(status, b""))
-    return ResponseHead(head.octets, head.minor, status, text, fields)
+    return ResponseHead(head.raw, head.minor, status, text, fields)
 
 
 # Typed as `Any` because a transform may return anything, and mypyc enforces declared types.
-def _passed(transforms: tuple[Any, ...], payload: Octets) -> bytes:
+def _transform_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> bytes:
     data = bytes(payload)
     for each in transforms:
         if not data:
             break
-        data = _octets(each.chunk(data))
+        data = _require_bytes(each.chunk(data))
     return data
 
 
-def _through(transforms: tuple[Any, ...], payload: Octets) -> bytes:
+def _transform_last_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> bytes:
     """Pass the final data of a body through each transform in turn, and flush each one."""
     data = bytes(payload)
     for each in transforms:
-        data = (_octets(each.chunk(data)) if data else b"") + _octets(each.end())
+        data = (_require_bytes(each.chunk(data)) if data else b"") + _require_bytes(each.end())
     return data
 
 
-def _octets(given: object) -> bytes:
-    if not isinstance(given, bytes | bytearray | memoryview):
-        raise TypeError(f"a plugin's body transform returned {type(given).__name__}, not bytes")
-    return bytes(given)
+def _require_bytes(value: object) -> bytes:
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise TypeError(f"a plugin's body transform returned {type(value).__name__}, not bytes")
+    return bytes(value)

@@ -18,7 +18,7 @@ TICK_S = 0.25
 NEVER: Final = inf
 
 
-class Watched(Protocol):
+class HasDeadline(Protocol):
     """An object with a deadline. `on_deadline` must move or clear the deadline."""
 
     deadline: float
@@ -28,20 +28,20 @@ class Watched(Protocol):
         ...
 
 
-class Deadlines:
+class DeadlineTimer:
     """The watched objects of one worker. The connection limits bound their number."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._watched: set[Watched] = set()
+        self._watched: set[HasDeadline] = set()
         self._tasks: list[Callable[[float], None]] = []
-        self._next: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         # These are called on the hot path, so look up the bound methods once.
         self.watch = self._watched.add
-        self.forget = self._watched.discard
+        self.unwatch = self._watched.discard
 
     @property
-    def watched(self) -> Collection[Watched]:
+    def watched(self) -> Collection[HasDeadline]:
         """All watched objects."""
         return self._watched
 
@@ -50,23 +50,23 @@ class Deadlines:
         self._tasks.append(task)
 
     def start(self) -> None:
-        self._next = self._loop.call_later(TICK_S, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
 
     def stop(self) -> None:
         """Stop ticking. No deadline fires afterwards."""
-        if self._next is not None:
-            self._next.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _tick(self) -> None:
-        self._next = self._loop.call_later(TICK_S, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
         now = monotonic()
         for task in self._tasks:
             self._loop.call_soon(task, now)
-        for waiting in [each for each in self._watched if each.deadline <= now]:
+        for target in [each for each in self._watched if each.deadline <= now]:
             # Use one callback each, so that an exception is logged and affects no other object.
-            self._loop.call_soon(self._pass, waiting, now)
+            self._loop.call_soon(self._fire_if_due, target, now)
 
-    def _pass(self, waiting: Watched, now: float) -> None:
+    def _fire_if_due(self, target: HasDeadline, now: float) -> None:
         # An earlier callback may have moved it.
-        if waiting in self._watched and waiting.deadline <= now:
-            waiting.on_deadline(now)
+        if target in self._watched and target.deadline <= now:
+            target.on_deadline(now)

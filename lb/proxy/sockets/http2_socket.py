@@ -9,16 +9,16 @@ from typing import Final
 
 from lb.http2.connection import Connection
 from lb.http2.events import Event, SettingsAcknowledged
-from lb.http2.flow_control import window_for
+from lb.http2.flow_control import window_for_rtt
 
-WRITTEN_AT_ONCE: Final = 256 * 1024  # bytes written between checks for backpressure
+WRITE_BATCH_BYTES: Final = 256 * 1024  # bytes written between checks for backpressure
 # Bytes of unwritten frames at which we stop reading from a peer that does not read. Stopping as
 # soon as writing is paused would deadlock two peers that both do so while both send bodies.
 BACKLOG_MAX: Final = 256 * 1024
 QUEUE_LOW: Final = 16 * 1024
-QUIET_CALL_S: Final = 3600.0  # how long a gRPC call may be idle
-BRIEF_S: Final = 0.25  # a shorter pause does not count as slow reading, so windows may grow
-ANSWER_S: Final = 20.0  # timeout for a PING acknowledgement
+RPC_IDLE_S: Final = 3600.0  # how long a gRPC call may be idle
+BRIEF_PAUSE_S: Final = 0.25  # a shorter pause does not count as slow reading, so windows may grow
+PING_TIMEOUT_S: Final = 20.0  # timeout for a PING acknowledgement
 
 HttpFields = tuple[tuple[bytes, bytes], ...]
 
@@ -27,95 +27,102 @@ class Http2Socket(ABC):
     """Connects the HTTP/2 state machine (`engine`) to a socket. Subclasses handle its events."""
 
     __slots__ = (
-        "_began", "_looks", "_loop", "_transport", "_write_size", "_writes",
-        "clogged", "end_reason", "engine",
+        "_in_after_write",
+        "_loop",
+        "_settings_sent_at",
+        "_transport",
+        "_write_scheduled",
+        "_write_size",
+        "end_reason",
+        "engine",
+        "write_paused",
     )  # fmt: skip
 
     def __init__(self, engine: Connection, loop: asyncio.AbstractEventLoop) -> None:
         self.engine = engine
-        self._began = 0.0  # monotonic time at which our SETTINGS were sent
-        self.clogged = False  # Writing is paused because the peer is not reading.
-        self._write_size = WRITTEN_AT_ONCE
+        self._settings_sent_at = 0.0  # monotonic time at which our SETTINGS were sent
+        self.write_paused = False  # Writing is paused because the peer is not reading.
+        self._write_size = WRITE_BATCH_BYTES
         self.end_reason = ""  # once set, the reason why no more frames are processed
         self._loop = loop
         self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
-        self._writes = False  # A write is scheduled.
-        self._looks = False  # `_written` is running.
+        self._write_scheduled = False  # A write is scheduled.
+        self._in_after_write = False  # `_after_write` is running.
 
     def write_soon(self) -> None:
         """Schedule a write, so that frames from several streams are sent together."""
-        if not self._writes:
-            self._writes = True
+        if not self._write_scheduled:
+            self._write_scheduled = True
             self._loop.call_soon(self.write)
 
     def write(self) -> None:
         """Write pending frames until none are left or writing is paused."""
-        if self._looks:  # Avoid recursion: each resumed stream would resume the next.
+        if self._in_after_write:  # Avoid recursion: each resumed stream would resume the next.
             self.write_soon()
             return
-        self._writes = False
+        self._write_scheduled = False
         engine, transport = self.engine, self._transport
         size = self._write_size
-        had_backlog = engine.backlog > BACKLOG_MAX
+        had_backlog = engine.backlog_bytes > BACKLOG_MAX
         while not self.end_reason:
-            data = b"" if self.clogged else engine.data_to_send(size)
+            data = b"" if self.write_paused else engine.data_to_send(size)
             if data:
                 transport.write(data)
             if events := engine.events():
-                self._take(events, monotonic())
+                self._handle_events(events, monotonic())
             if len(data) < size:
                 break
-        if self.clogged or had_backlog:
-            self._pace_reading()
-        self._looks = True
+        if self.write_paused or had_backlog:
+            self._pause_reading_if_backlogged()
+        self._in_after_write = True
         try:
-            self._written()
+            self._after_write()
         finally:
-            self._looks = False
+            self._in_after_write = False
 
     @property
-    def backlogged(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether so many frames wait for the peer that reading from it is paused."""
-        return self.clogged and self.engine.backlog > BACKLOG_MAX
+        return self.write_paused and self.engine.backlog_bytes > BACKLOG_MAX
 
-    def _pace_reading(self) -> None:
+    def _pause_reading_if_backlogged(self) -> None:
         """Read no frames that need replies while earlier replies cannot be written."""
         if not self._transport.is_closing():
-            if self.backlogged:
+            if self.is_backlogged:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
 
-    def acknowledge(self, number: int, octets: int, *, flows: bool = True) -> None:
+    def release_window(self, stream_id: int, size: int, *, flows: bool = True) -> None:
         """
-        Return flow-control credit for `octets` bytes on stream `number`.
+        Return flow-control credit for `size` bytes on stream `stream_id`.
 
         `flows` means that the data was consumed as fast as it arrived.
         """
-        if octets and not self.end_reason:
-            self.engine.acknowledge_received_data(octets, number, flows=flows)
+        if size and not self.end_reason:
+            self.engine.acknowledge_received_data(size, stream_id, may_grow=flows)
             self.write_soon()
 
-    def reset(self, number: int, code: int) -> None:
-        """Send RST_STREAM with the error `code` on stream `number`."""
+    def reset_stream(self, stream_id: int, code: int) -> None:
+        """Send RST_STREAM with the error `code` on stream `stream_id`."""
         if not self.end_reason:
-            self.engine.reset_stream(number, code)
+            self.engine.reset_stream(stream_id, code)
             self.write_soon()
 
-    def learn_distance(self, event: Event, now: float) -> None:
+    def size_window_from_rtt(self, event: Event, now: float) -> None:
         """Set the maximum window from the round-trip time of the SETTINGS acknowledgement."""
         if isinstance(event, SettingsAcknowledged):
-            self.engine.reach = window_for(now - self._began)
+            self.engine.bdp = window_for_rtt(now - self._settings_sent_at)
 
-    def ask(self) -> None:
+    def send_ping(self) -> None:
         """Send a PING to check that the peer is alive."""
         self.engine.ping()
         self.write()
 
     @abstractmethod
-    def _take(self, events: list[Event], now: float) -> None:
+    def _handle_events(self, events: list[Event], now: float) -> None:
         """Handle the events that result from received frames or from writing."""
 
     @abstractmethod
-    def _written(self) -> None:
+    def _after_write(self) -> None:
         """Resume the streams that can continue after a write."""

@@ -11,35 +11,35 @@ READ_BYTES: Final = 16 * 1024
 READS_MAX: Final = 8
 
 
-def unread(transport: asyncio.Transport) -> list[bytes]:
+def read_remaining(transport: asyncio.Transport) -> list[bytes]:
     """
     Read what is left in the receive buffer. The last item is b"" if EOF was reached.
 
     A server that rejects an upload responds, closes, and answers further data with a RST. Our write
     then fails before the response has been read.
     """
-    found: list[bytes] = []
+    chunks: list[bytes] = []
     try:
-        twin = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+        duplicate = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
     except OSError:
-        return found  # No file descriptor is available for the duplicate.
-    with twin as sock:
+        return chunks  # No file descriptor is available for the duplicate.
+    with duplicate as sock:
         sock.setblocking(False)
         for _ in range(READS_MAX):
             try:
-                found.append(sock.recv(READ_BYTES))
+                chunks.append(sock.recv(READ_BYTES))
             except OSError:
                 break
-            if not found[-1]:
+            if not chunks[-1]:
                 break
-    return found
+    return chunks
 
 
-def has_unread(transport: asyncio.Transport) -> bool:
+def has_unread_data(transport: asyncio.Transport) -> bool:
     """Whether a readable socket has data, as opposed to having been closed or reset."""
     fd = transport.get_extra_info("socket").fileno()
     try:
-        with socket.socket(fileno=os.dup(fd)) as twin:
-            return bool(twin.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        with socket.socket(fileno=os.dup(fd)) as duplicate:
+            return bool(duplicate.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
     except OSError:  # It was reset, or no file descriptor is left.
         return False

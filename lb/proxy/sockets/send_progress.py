@@ -16,21 +16,23 @@ from fcntl import ioctl
 from typing import Final
 
 UNKNOWN: Final = -1  # no count of unacknowledged bytes has been taken yet
-FIRST_LOOK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
-WAITING_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the ACK of its headers
+FIRST_CHECK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
+QUICKACK_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the ACK of its headers
 
 
-def unacknowledged(transport: asyncio.Transport) -> int:
+def unacked_bytes(transport: asyncio.Transport) -> int:
     """Return the number of unacknowledged bytes in the transport's and the kernel's buffers."""
-    ours = transport.get_write_buffer_size()
+    buffered = transport.get_write_buffer_size()
     try:
-        kernels = ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+        kernel_queue = ioctl(
+            transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4)
+        )
     except OSError:
-        return ours  # The socket is closed.
-    return ours + int.from_bytes(kernels, sys.byteorder)
+        return buffered  # The socket is closed.
+    return buffered + int.from_bytes(kernel_queue, sys.byteorder)
 
 
-def acknowledge(transport: asyncio.Transport) -> None:
+def send_quickack(transport: asyncio.Transport) -> None:
     """
     Send a TCP ACK immediately (TCP_QUICKACK), for a peer that may be waiting for it.
 
@@ -46,6 +48,6 @@ def acknowledge(transport: asyncio.Transport) -> None:
             return  # MPTCP sockets, as under `mptcpize run lb`, lack this option.
 
 
-def moves(before: int, now: int) -> bool:
+def has_progressed(previous: int, current: int) -> bool:
     """Whether to restart a peer's timeout, given its previous and current unacknowledged bytes."""
-    return now < before or before == UNKNOWN
+    return current < previous or previous == UNKNOWN

@@ -20,7 +20,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.read_after_reset import unread
+from lb.proxy.sockets.read_after_reset import read_remaining
 
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 
@@ -29,7 +29,7 @@ class TlsError(OSError):
     """A failed TLS handshake. The message gives the reason in terms meant for an operator."""
 
 
-class App(Protocol):
+class AppProtocol(Protocol):
     """The application protocol that runs over TLS, with the asyncio.Protocol interface."""
 
     def connection_made(self, transport: asyncio.Transport) -> None: ...
@@ -48,11 +48,11 @@ class App(Protocol):
 class HandshakeObserver(Protocol):
     """Receives the result of a handshake."""
 
-    def shaken(self, transport: TlsTransport) -> None:
+    def on_handshake_done(self, transport: TlsTransport) -> None:
         """Handle a successful handshake, before the application protocol is notified."""
         ...
 
-    def failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
+    def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         """
         Handle a failed handshake, and return any plaintext bytes to send before closing.
 
@@ -64,13 +64,13 @@ class HandshakeObserver(Protocol):
 class TlsPhase(Enum):
     """The state of a TLS connection."""
 
-    SHAKING = "shaking"  # handshake in progress
+    HANDSHAKING = "shaking"  # handshake in progress
     OPEN = "open"
     CLOSED = "closed"  # closed by either side, or the handshake failed
 
 
 # Aliases that avoid an enum attribute lookup on the hot path (see `backend_http1`).
-_SHAKING, _OPEN, _CLOSED = TlsPhase.SHAKING, TlsPhase.OPEN, TlsPhase.CLOSED
+_HANDSHAKING, _OPEN, _CLOSED = TlsPhase.HANDSHAKING, TlsPhase.OPEN, TlsPhase.CLOSED
 
 
 class TlsTransport(asyncio.Transport):
@@ -78,8 +78,8 @@ class TlsTransport(asyncio.Transport):
 
     __slots__ = (
         "_app",
-        "_end_sent",
-        "_ended",
+        "_close_notify_sent",
+        "_eof_seen",
         "_error",
         "_incoming",
         "_observer",
@@ -95,7 +95,7 @@ class TlsTransport(asyncio.Transport):
     def __init__(
         self,
         context: ssl.SSLContext,
-        app: App,
+        app: AppProtocol,
         observer: HandshakeObserver,
         *,
         server: bool,
@@ -118,10 +118,10 @@ class TlsTransport(asyncio.Transport):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server, name, session)
-        self._phase = _SHAKING
+        self._phase = _HANDSHAKING
         self._preface = preface
-        self._end_sent = False  # We have sent close_notify.
-        self._ended = False  # The peer has sent close_notify or FIN.
+        self._close_notify_sent = False  # We have sent close_notify.
+        self._eof_seen = False  # The peer has sent close_notify or FIN.
         self._error: Exception | None = None
         self.deadline = NEVER  # for the handshake
         self.subject = b""  # subject of the client certificate, if one was requested
@@ -133,31 +133,31 @@ class TlsTransport(asyncio.Transport):
         if self._preface:
             transport.write(self._preface)
         if not self._tls.server_side:
-            self._shake()
+            self._advance_handshake()
 
     def data_received(self, data: bytes) -> None:
         self._incoming.write(data)
-        if self._phase is _SHAKING:
-            self._shake()
+        if self._phase is _HANDSHAKING:
+            self._advance_handshake()
         if self._phase is _OPEN:
-            self._read()
+            self._deliver_plaintext()
 
     def eof_received(self) -> bool:
         if self._phase is not _OPEN:
             return False
-        if self._ended:
+        if self._eof_seen:
             return True  # The application has already seen EOF and chose to stay open.
         if not self._tls.server_side:
             # Without close_notify, an attacker could have truncated the data (RFC 9112 9.8).
             self._error = ConnectionResetError("the connection closed without a TLS close_notify")
             return False
-        self._ended = True
+        self._eof_seen = True
         return self._app.eof_received()
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is not None and self._phase is _OPEN:
-            self.look()
-        self._settle(error)
+            self.process_unread()
+        self._fail_handshake(error)
         self._phase = _CLOSED
         app = self._app
         del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
@@ -173,17 +173,17 @@ class TlsTransport(asyncio.Transport):
 
     def on_deadline(self, now: float) -> None:
         self.deadline = NEVER
-        self._settle(TimeoutError("the TLS handshake timed out"))
+        self._fail_handshake(TimeoutError("the TLS handshake timed out"))
         self._raw.abort()
 
     # Called by the application protocol.
 
     def write(self, data: Any) -> None:
-        if data and self._phase is _OPEN and not self._end_sent:
+        if data and self._phase is _OPEN and not self._close_notify_sent:
             try:
                 self._tls.write(data)
             except ssl.SSLError as error:
-                self._break(error)
+                self._close_on_error(error)
             else:
                 self._raw.write(self._outgoing.read())
 
@@ -192,12 +192,12 @@ class TlsTransport(asyncio.Transport):
 
     def write_eof(self) -> None:
         """Send close_notify and FIN, and continue reading."""
-        self._send_end()
+        self._send_close_notify()
         if not self._raw.is_closing():
             self._raw.write_eof()
 
     def close(self) -> None:
-        self._send_end()
+        self._send_close_notify()
         self._phase = _CLOSED
         self._raw.close()
 
@@ -228,9 +228,9 @@ class TlsTransport(asyncio.Transport):
             return self
         return default if self._raw is None else self._raw.get_extra_info(name, default)
 
-    def look(self) -> None:
+    def process_unread(self) -> None:
         """Process unread records in the receive buffer. The application does not see tickets."""
-        for data in unread(self._raw):
+        for data in read_remaining(self._raw):
             if self._phase is not _OPEN or not data:
                 return
             self.data_received(data)
@@ -240,7 +240,7 @@ class TlsTransport(asyncio.Transport):
         self._app = protocol
 
     @property
-    def inside(self) -> App | None:
+    def app_protocol(self) -> AppProtocol | None:
         """The application protocol, or None before the socket is connected."""
         return None if self._raw is None else self._app
 
@@ -278,7 +278,7 @@ class TlsTransport(asyncio.Transport):
 
     # Internals.
 
-    def _shake(self) -> None:
+    def _advance_handshake(self) -> None:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -286,40 +286,40 @@ class TlsTransport(asyncio.Transport):
             return
         except ssl.SSLError as error:
             self._flush()  # Send the alert, so that the peer also learns the reason.
-            self._settle(error)
+            self._fail_handshake(error)
             self._raw.close()
             return
         self._flush()
         self._phase = _OPEN
         self.deadline = NEVER
-        self._observer.shaken(self)
+        self._observer.on_handshake_done(self)
         self._app.connection_made(self)
 
-    def _settle(self, error: Exception | None) -> None:
+    def _fail_handshake(self, error: Exception | None) -> None:
         """Report a handshake failure, if the handshake was still in progress."""
-        if self._phase is _SHAKING:
+        if self._phase is _HANDSHAKING:
             self._phase = _CLOSED
             self.deadline = NEVER
-            last = self._observer.failed(self, error)
-            if last and not self._raw.is_closing():
-                self._raw.write(last)
+            reply = self._observer.on_handshake_failed(self, error)
+            if reply and not self._raw.is_closing():
+                self._raw.write(reply)
 
-    def _read(self) -> None:
+    def _deliver_plaintext(self) -> None:
         """Decrypt the received records and deliver their plaintext."""
         pieces: list[bytes] = []
-        ended, broken = self._open_records(pieces)
+        ended, failure = self._decrypt_records(pieces)
         if self._outgoing.pending:
             self._flush()  # Send a KeyUpdate reply or an alert.
         if pieces:
             self._app.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
-        if broken is not None:
-            self._break(broken)
-        elif ended and not self._ended:
-            self._ended = True
+        if failure is not None:
+            self._close_on_error(failure)
+        elif ended and not self._eof_seen:
+            self._eof_seen = True
             if self._phase is _OPEN and not self._app.eof_received():
                 self.close()
 
-    def _open_records(self, pieces: list[bytes]) -> tuple[bool, ssl.SSLError | None]:
+    def _decrypt_records(self, pieces: list[bytes]) -> tuple[bool, ssl.SSLError | None]:
         """Decrypt complete records into `pieces`. Return (close_notify seen, error or None)."""
         read, incoming = self._tls.read, self._incoming
         try:
@@ -335,17 +335,17 @@ class TlsTransport(asyncio.Transport):
             return False, error
         return True, None
 
-    def _send_end(self) -> None:
-        if self._phase is _OPEN and not self._end_sent:
-            self._end_sent = True
+    def _send_close_notify(self) -> None:
+        if self._phase is _OPEN and not self._close_notify_sent:
+            self._close_notify_sent = True
             with suppress(ssl.SSLError):  # The peer's close_notify need not have arrived.
                 self._tls.unwrap()
             self._flush()
 
-    def _break(self, error: ssl.SSLError) -> None:
+    def _close_on_error(self, error: ssl.SSLError) -> None:
         """Close after a fatal TLS error, because no later data can be trusted."""
         self._flush()
-        self._error = ConnectionResetError(in_words(error))
+        self._error = ConnectionResetError(format_tls_error(error))
         self._phase = _CLOSED
         self._raw.close()
 
@@ -355,7 +355,7 @@ class TlsTransport(asyncio.Transport):
             self._raw.write(data)
 
 
-class _Dialled:
+class _HandshakeWaiter:
     """Resolves a future with the handshake result of an outgoing connection."""
 
     __slots__ = ("_future",)
@@ -363,22 +363,22 @@ class _Dialled:
     def __init__(self, future: asyncio.Future[None]) -> None:
         self._future = future
 
-    def shaken(self, transport: TlsTransport) -> None:
+    def on_handshake_done(self, transport: TlsTransport) -> None:
         if not self._future.done():
             self._future.set_result(None)
 
-    def failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
+    def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         if not self._future.done():
-            self._future.set_exception(TlsError(in_words(error)))
+            self._future.set_exception(TlsError(format_tls_error(error)))
         return b""
 
 
-A = TypeVar("A", bound=App)
+A = TypeVar("A", bound=AppProtocol)
 
 
-async def dial(
+async def connect_tls(
     connect: Callable[[Callable[[], TlsTransport]], Awaitable[object]],
-    make: Callable[[], A],
+    app_factory: Callable[[], A],
     context: ssl.SSLContext,
     name: str,
     preface: bytes = b"",
@@ -389,7 +389,7 @@ async def dial(
 
     Args:
         connect: Opens the socket, given a protocol factory.
-        make: Creates the application protocol.
+        app_factory: Creates the application protocol.
         name: The server name to send in SNI and to verify.
         preface: Plaintext to send before the handshake.
         session: A session to resume.
@@ -397,12 +397,12 @@ async def dial(
     Raises:
         TlsError: The handshake failed.
     """
-    shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    app = make()
+    handshake: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    app = app_factory()
     transport = TlsTransport(
         context,
         app,
-        _Dialled(shaken),
+        _HandshakeWaiter(handshake),
         server=False,
         name=name,
         preface=preface,
@@ -410,18 +410,18 @@ async def dial(
     )
     try:
         await connect(lambda: transport)
-        await shaken
+        await handshake
     except asyncio.CancelledError:
         transport.abort()
         raise
     finally:
-        if shaken.done() and not shaken.cancelled():
-            shaken.exception()  # Mark it as retrieved: it was raised, or connecting failed.
-        del make, shaken  # Break the cycle through an exception's traceback.
+        if handshake.done() and not handshake.cancelled():
+            handshake.exception()  # Mark it as retrieved: it was raised, or connecting failed.
+        del app_factory, handshake  # Break the cycle through an exception's traceback.
     return transport, app
 
 
-def in_words(error: Exception | None) -> str:
+def format_tls_error(error: Exception | None) -> str:
     """Describe a TLS error, without OpenSSL's source file and line number."""
     match error:
         case None:

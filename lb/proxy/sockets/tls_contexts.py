@@ -21,12 +21,12 @@ from typing import Any, Final
 
 from lb.http.local_reply import Reply
 from lb.model import CertificateRef, Listener, ListenerTls
-from lb.net.tls import ALPN, HTTP2, distinguished_name, load_pair, new_context
-from lb.proxy.clients.addresses import address_of
-from lb.proxy.clients.connection_limits import LOG_AGAIN_S
+from lb.net.tls import ALPN, HTTP2, format_subject_dn, load_cert_and_key, new_context
+from lb.proxy.clients.addresses import peer_address
+from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.route_context import WorkerState
-from lb.proxy.sockets.tls import App, TlsTransport, in_words
-from lb.telemetry.local_counters import Slots
+from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
+from lb.telemetry.local_counters import SlotCache
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ _CLIENT_AUTH: Final = {
     "require": ssl.CERT_REQUIRED,
 }
 
-Material = Mapping[str, bytes]  # PEM data by digest
+PemByDigest = Mapping[str, bytes]  # PEM data by digest
 
 
 class ServerTls:
@@ -48,36 +48,40 @@ class ServerTls:
     def __init__(self, worker: WorkerState, listener: str) -> None:
         self._worker = worker
         self._listener = listener
-        self._log_again_at: dict[str, float] = {}  # by OpenSSL reason code
+        self._next_log_at: dict[str, float] = {}  # by OpenSSL reason code
         self._policy: ListenerTls | None = None
         self._protocols: list[str] = []
         self._base: ssl.SSLContext
         self._default: ssl.SSLContext
         self._by_name: dict[str, ssl.SSLContext] = {}
         self._names: dict[ssl.SSLContext, set[str]] = {}  # the names that each context covers
-        self._asks = False  # whether client certificates are requested
+        self._requests_client_cert = False  # whether client certificates are requested
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
-        self._counts: Slots[tuple[str, str]] = Slots(
+        self._counts: SlotCache[tuple[str, str]] = SlotCache(
             lambda key: worker.meters.counter(
                 name, listener=listener, result=key[0], version=key[1]
             )
         )
 
-    def adopt(self, listener: Listener, policy: ListenerTls, material: Material) -> None:
+    def configure(self, listener: Listener, policy: ListenerTls, pem_data: PemByDigest) -> None:
         """Apply the listener's TLS settings (`policy`) to new connections."""
         self.handshake_s = listener.timeouts.header
-        before, spoken = self._policy, self._protocols
+        previous, old_protocols = self._policy, self._protocols
         protocols = self._protocols = [HTTP2, *ALPN] if listener.http2 else ALPN
-        if policy == before and protocols == spoken:
+        if policy == previous and protocols == old_protocols:
             return
-        groups = _groups(policy.certificates)
-        contexts = [_server_context(policy, group, material, protocols) for group in groups]
-        if before is None or not before.certificates or _demands(before) != _demands(policy):
-            base = _server_context(policy, groups[0], material, protocols)
-            base.sni_callback = self._choose
+        groups = _group_certificates(policy.certificates)
+        contexts = [_server_context(policy, group, pem_data, protocols) for group in groups]
+        if (
+            previous is None
+            or not previous.certificates
+            or _base_context_settings(previous) != _base_context_settings(policy)
+        ):
+            base = _server_context(policy, groups[0], pem_data, protocols)
+            base.sni_callback = self._select_certificate
             self._base = base
-        self._asks = policy.client_auth != "none"
+        self._requests_client_cert = policy.client_auth != "none"
         self._default = contexts[0]
         self._by_name, self._names = {}, {}
         for group, context in zip(groups, contexts, strict=True):
@@ -86,7 +90,7 @@ class ServerTls:
                 self._by_name.setdefault(name, context)
         self._policy = policy
 
-    def wrap(self, client: App) -> TlsTransport:
+    def wrap(self, client: AppProtocol) -> TlsTransport:
         """Return the TLS protocol for a client's socket, with `client` as its application."""
         transport = TlsTransport(self._base, client, self, server=True)
         transport.deadline = monotonic() + self.handshake_s
@@ -95,17 +99,17 @@ class ServerTls:
 
     # Called by transports.
 
-    def shaken(self, transport: TlsTransport) -> None:
+    def on_handshake_done(self, transport: TlsTransport) -> None:
         """Count the handshake, and record the subject of the client certificate."""
-        self._worker.deadlines.forget(transport)
-        if self._asks:
-            transport.subject = distinguished_name(transport.certificate.get("subject", ()))
+        self._worker.deadlines.unwatch(transport)
+        if self._requests_client_cert:
+            transport.subject = format_subject_dn(transport.certificate.get("subject", ()))
         result = "resumed" if transport.resumed else "ok"
         self._worker.view[self._counts[result, transport.version]] += 1
 
-    def failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
+    def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         """Count the failure. If the client sent plain HTTP, return a 400 response for it."""
-        self._worker.deadlines.forget(transport)
+        self._worker.deadlines.unwatch(transport)
         result = "failed"
         if isinstance(error, TimeoutError):
             result = "timeout"
@@ -113,44 +117,44 @@ class ServerTls:
             result = "closed"
         self._worker.view[self._counts[result, ""]] += 1
         if isinstance(error, ssl.SSLError) and error.reason == PLAIN_HTTP:
-            return self._worker.render(
+            return self._worker.render_reply(
                 Reply(400, "client_error", "this port requires TLS: use https://"),
                 close=True,
                 method=b"",
             )
-        if self._asks:
-            self._complain(transport, error)
+        if self._requests_client_cert:
+            self._log_client_cert_error(transport, error)
         return b""
 
-    def _complain(self, transport: TlsTransport, error: Exception | None) -> None:
+    def _log_client_cert_error(self, transport: TlsTransport, error: Exception | None) -> None:
         """Log a missing or rejected client certificate, once a minute. Few clients explain this."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            why = in_words(error)
+            reason = format_tls_error(error)
         elif isinstance(error, ssl.SSLError) and error.reason == NO_CERTIFICATE:
-            why = 'the client sent no certificate, but client_auth is "require"'
+            reason = 'the client sent no certificate, but client_auth is "require"'
         else:
             return
         now = monotonic()
-        if now >= self._log_again_at.get(error.reason, 0.0):
-            self._log_again_at[error.reason] = now + LOG_AGAIN_S
+        if now >= self._next_log_at.get(error.reason, 0.0):
+            self._next_log_at[error.reason] = now + LOG_INTERVAL_S
             log.warning(
                 "listener %s: refused a connection from %s: %s",
-                *(self._listener, address_of(transport), why),
+                *(self._listener, peer_address(transport), reason),
             )
 
-    def misdirects(self, transport: TlsTransport, name: str) -> bool:
+    def is_misdirected(self, transport: TlsTransport, name: str) -> bool:
         """Whether host `name` needs a different certificate (421 Misdirected Request)."""
-        theirs, shown = self._context_of(name), transport.context
+        expected, presented = self._context_of(name), transport.context
         return (
-            theirs is not None
-            and theirs is not shown
-            and not {name, f"*.{name.partition('.')[2]}"} & self._names.get(shown, {name})
+            expected is not None
+            and expected is not presented
+            and not {name, f"*.{name.partition('.')[2]}"} & self._names.get(presented, {name})
         )
 
     def _context_of(self, name: str) -> ssl.SSLContext | None:
         return self._by_name.get(name) or self._by_name.get(f"*.{name.partition('.')[2]}")
 
-    def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
+    def _select_certificate(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
         """Select the certificate by SNI, falling back to the first one."""
         context = None
         if name:
@@ -158,30 +162,30 @@ class ServerTls:
         tls.context = context or self._default
 
 
-def quiet_names() -> None:
+def suppress_sni_errors() -> None:
     """
     Prevent clients from flooding the log with invalid SNI names.
 
-    A non-ASCII name fails the handshake before `_choose` is called, and Python would write a
-    traceback to stderr each time.
+    A non-ASCII name fails the handshake before `_select_certificate` is called, and Python would
+    write a traceback to stderr each time.
     """
-    before = sys.unraisablehook
+    previous = sys.unraisablehook
 
     def hook(unraisable: Any) -> None:
         if not (
             isinstance(unraisable.exc_value, UnicodeDecodeError)
             and isinstance(unraisable.object, bytes)
         ):
-            before(unraisable)
+            previous(unraisable)
 
     sys.unraisablehook = hook
 
 
-def _demands(policy: ListenerTls) -> tuple[str, str, str]:
+def _base_context_settings(policy: ListenerTls) -> tuple[str, str, str]:
     return policy.minimum, policy.client_auth, policy.client_ca
 
 
-def _groups(certificates: Iterable[CertificateRef]) -> list[list[CertificateRef]]:
+def _group_certificates(certificates: Iterable[CertificateRef]) -> list[list[CertificateRef]]:
     """Group certificates with the same names, so that a handshake can choose the key type."""
     groups: dict[frozenset[str], list[CertificateRef]] = {}
     for each in certificates:
@@ -190,15 +194,18 @@ def _groups(certificates: Iterable[CertificateRef]) -> list[list[CertificateRef]
 
 
 def _server_context(
-    policy: ListenerTls, group: Iterable[CertificateRef], material: Material, protocols: list[str]
+    policy: ListenerTls,
+    group: Iterable[CertificateRef],
+    pem_data: PemByDigest,
+    protocols: list[str],
 ) -> ssl.SSLContext:
     context = new_context(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = _VERSIONS[policy.minimum]
     context.verify_mode = _CLIENT_AUTH[policy.client_auth]
-    if policy.client_ca in material:
-        context.load_verify_locations(cadata=material[policy.client_ca].decode())
+    if policy.client_ca in pem_data:
+        context.load_verify_locations(cadata=pem_data[policy.client_ca].decode())
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols(protocols)
     for each in group:
-        load_pair(context, material[each.digest])
+        load_cert_and_key(context, pem_data[each.digest])
     return context

@@ -2,8 +2,9 @@
 A worker's cache of one directory's files: contents or open descriptors, and response headers.
 
 Files are opened in a thread. A cache entry is valid until the file changes. Checking that costs one
-`stat`, answered from the kernel's dentry cache, at most once per `SAME_S`. So a replaced file, or a
-directory swapped by a deployment, is noticed immediately. Compare nginx's open_file_cache.
+`stat`, answered from the kernel's dentry cache, at most once per `STAT_INTERVAL_S`. So a replaced
+file, or a directory swapped by a deployment, is noticed immediately. Compare nginx's
+open_file_cache.
 """
 
 from __future__ import annotations
@@ -19,157 +20,191 @@ from hashlib import blake2b
 from time import monotonic
 from typing import Final
 
-from lb.http.conditional import NOT_MODIFIED, WHOLE, Selection, head_of_part
+from lb.http.conditional import NOT_MODIFIED, OK, Selection, derive_response_head
 from lb.http.local_reply import REASONS
-from lb.http.message import head_of
-from lb.http.static_paths import CODINGS, INDEX, NOT_FOUND, PAGE, type_of
+from lb.http.message import build_response_head
+from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, mime_type
 from lb.model import Files
-from lb.proxy.static.io_threads import WAITING_MAX, DiskThreads, OpenFile
-from lb.support.safe_open import excuse, name_within, open_below
+from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
+from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
 log = logging.getLogger(__name__)
 
 HASHES_MAX: Final = 16  # large files queued for hashing; any more are served without an ETag
 THREADS_MAX: Final = 4  # per directory, because another directory's disk may be faster
-KNOWN_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
-NAME_KEPT_MAX: Final = 256  # longest missing name that is cached, in characters
+ENTRIES_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
+NAME_CACHED_MAX: Final = 256  # longest missing name that is cached, in characters
 # Limits per worker, divided equally among its directories.
 MEMORY_BYTES_MAX: Final = 32 * 1024**2
 OPEN_MAX: Final = 256  # open files
 
-KEPT_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
-HASHED_AT_ONCE: Final = 8 * 1024**2  # up to this size, the first request waits for the ETag
-HASHED_BYTES: Final = 1024**2  # read size for hashing
-_LOOK_AGAIN_S: Final = 1.0  # recheck interval for precompressed variants and remote files
+CACHED_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
+SYNC_HASH_BYTES_MAX: Final = 8 * 1024**2  # up to this size, the first request waits for the ETag
+HASH_READ_BYTES: Final = 1024**2  # read size for hashing
+_RECHECK_S: Final = 1.0  # recheck interval for precompressed variants and remote files
 _WARM_S: Final = 60.0  # how long a name is assumed to stay in the kernel's dentry cache
-SAME_S: Final = 0.01  # minimum interval between `stat` calls; no deployment finishes sooner
-_YOUNG_NS: Final = 100_000_000  # a change this soon after another may leave the timestamps the same
-_BEHIND_S: Final = 600.0  # a variant may be this much older, as deployments copy in any order
-_DATELESS: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
+STAT_INTERVAL_S: Final = (
+    0.01  # minimum interval between `stat` calls; no deployment finishes sooner
+)
+_RECENT_CHANGE_NS: Final = (
+    100_000_000  # a change this soon after another may leave the timestamps the same
+)
+_VARIANT_LAG_S: Final = 600.0  # a variant may be this much older, as deployments copy in any order
+_PLACEHOLDER_MTIME_MAX: Final = (
+    315_619_200  # 1980: images and archives use dates up to this for "no date"
+)
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
-_NO_NAMES: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
+_INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
 # ENXIO: socket
-_NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_NO_NAMES)
+_NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_INVALID_NAME)
 _REMOTE: Final = ("nfs", "cifs", "smb", "ceph", "9p", "afs", "fuse", "gluster", "lustre", "ocfs",
                   "gfs", "virtiofs", "beegfs", "autofs", "ncpfs", "coda", "orangefs")  # fmt: skip
 
-Mark = tuple[int, int, int, int, int]  # device, inode, size, mtime and ctime (both in ns)
+FileStamp = tuple[int, int, int, int, int]  # device, inode, size, mtime and ctime (both in ns)
 
 
-class Form:
+class Representation:
     """One representation of a file: the original, or a precompressed variant next to it."""
 
     __slots__ = (
-        "body", "etag", "file", "head", "head_unchanged", "lines", "looked_at", "mark", "modified",
-        "path", "placed", "real", "size", "status", "suffix", "whole",
+        "body",
+        "checked_at",
+        "deployed_at",
+        "etag",
+        "file",
+        "full_selection",
+        "head",
+        "head_304",
+        "lines",
+        "modified",
+        "path",
+        "real_path",
+        "size",
+        "stamp",
+        "status",
+        "suffix",
     )  # fmt: skip
 
-    def __init__(self, path: str, mark: Mark, lines: bytes, modified: bytes) -> None:
+    def __init__(self, path: str, stamp: FileStamp, lines: bytes, modified: bytes) -> None:
         self.path = path
-        self.real = path  # without symlinks; relative if it is inside the directory
+        self.real_path = path  # without symlinks; relative if it is inside the directory
         self.suffix = ""  # what was added to the requested name, such as ".html.gz"
-        self.mark = mark
-        self.looked_at = 0.0
-        self.size = mark[2]
+        self.stamp = stamp
+        self.checked_at = 0.0
+        self.size = stamp[2]
         self.lines = lines  # response header lines, except ETag
         self.modified = modified
-        self.placed = mark[4] // 10**9  # ctime in seconds, because deployments preserve the mtime
-        self.status = WHOLE
+        self.deployed_at = (
+            stamp[4] // 10**9
+        )  # ctime in seconds, because deployments preserve the mtime
+        self.status = OK
         self.body = b""  # the content of a small file; a large one is kept open in `file`
         self.file: OpenFile | None = None
-        self.name(b"")
+        self.set_etag(b"")
 
-    def name(self, etag: bytes) -> None:
+    def set_etag(self, etag: bytes) -> None:
         """Set the ETag, and rebuild the response headers."""
         self.etag = etag
         tag = b"\r\nETag: " + etag if etag else b""
         text = b"%d %b" % (self.status, REASONS[self.status])
-        self.head = head_of(self.status, text, self.lines + tag, self.size, dated=False)
-        self.head_unchanged = head_of_part(self.head, Selection(NOT_MODIFIED, 0, 0))
-        self.whole = Selection(self.status, 0, self.size)
+        self.head = build_response_head(
+            self.status, text, self.lines + tag, self.size, has_date=False
+        )
+        self.head_304 = derive_response_head(self.head, Selection(NOT_MODIFIED, 0, 0))
+        self.full_selection = Selection(self.status, 0, self.size)
 
     @property
     def is_current(self) -> bool:
         """Whether the file on disk is unchanged."""
-        return mark_at(self.path) == self.mark
+        return stat_stamp(self.path) == self.stamp
 
 
-class Known:
+class CachedFile:
     """A cache entry: the variants of one file by content coding, with "" for the original."""
 
-    __slots__ = ("absent", "asked_at", "forms", "looked_at", "plain", "remote", "spared")
+    __slots__ = (
+        "absent",
+        "checked_at",
+        "original",
+        "remote",
+        "second_chance",
+        "used_at",
+        "variants",
+    )
 
-    def __init__(self, forms: dict[str, Form], absent: tuple[str, ...], *, remote: bool) -> None:
-        self.forms = forms
-        self.plain = forms[""]
+    def __init__(
+        self, variants: dict[str, Representation], absent: tuple[str, ...], *, remote: bool
+    ) -> None:
+        self.variants = variants
+        self.original = variants[""]
         self.absent = absent  # paths that invalidate this entry if they appear
         self.remote = remote  # on a file system where `stat` may hang
-        self.looked_at = self.asked_at = monotonic()
-        self.spared = False
+        self.checked_at = self.used_at = monotonic()
+        self.second_chance = False
 
     @property
     def size(self) -> int:
         """The number of bytes held in memory."""
-        return sum(len(form.body) for form in self.forms.values())
+        return sum(len(variant.body) for variant in self.variants.values())
 
     @property
-    def open(self) -> int:
+    def open_files(self) -> int:
         """The number of open files."""
-        return sum(form.file is not None for form in self.forms.values())
+        return sum(variant.file is not None for variant in self.variants.values())
 
 
-class Missing:
-    """A negative cache entry, valid while the directory `place` still has the same `mark`."""
+class MissingFile:
+    """A negative cache entry, valid while the directory `parent` still has the same `stamp`."""
 
-    __slots__ = ("asked_at", "mark", "name", "place")
+    __slots__ = ("name", "parent", "stamp", "used_at")
 
-    def __init__(self, name: str, place: str, mark: Mark | None) -> None:
+    def __init__(self, name: str, parent: str, stamp: FileStamp | None) -> None:
         self.name = name  # the path up to and including its first missing component
-        self.place = place
-        self.mark = mark
-        self.asked_at = monotonic()
+        self.parent = parent
+        self.stamp = stamp
+        self.used_at = monotonic()
 
 
-class Unslashed:
+class NeedsTrailingSlash:
     """The name is a directory, so the URL needs a trailing slash."""
 
 
-Found = Known | Missing | Unslashed
+LookupResult = CachedFile | MissingFile | NeedsTrailingSlash
 
 
-def mark_at(path: str) -> Mark | None:
+def stat_stamp(path: str) -> FileStamp | None:
     """Return the `stat` fields that reveal a change to a file, or None if `stat` fails."""
     try:
-        return mark_of(os.stat(path))
+        return stamp_from_stat(os.stat(path))
     except OSError:
         return None
 
 
-def mark_of(found: os.stat_result) -> Mark:
+def stamp_from_stat(found: os.stat_result) -> FileStamp:
     """Return the fields of a `stat` result that reveal a change to the file."""
     return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
-class Folder:
+class FileCache:
     """One directory with one set of settings. Methods run on the event loop unless noted."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, plan: Files, barred: tuple[str, ...]
+        self, loop: asyncio.AbstractEventLoop, settings: Files, private: tuple[str, ...]
     ) -> None:
-        self.plan = plan
-        self.barred = barred
+        self.settings = settings
+        self.private = private
         self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of the limits
-        self.answers = [0] * 6  # responses by status class since the last tick
-        self._types = dict(plan.types)
-        self._known: dict[str, Known] = {}
-        self._missing: dict[str, Missing] = {}
-        self._held = self._open = 0
-        self._hashes: dict[Mark, bytes] = {}
+        self.responses = [0] * 6  # responses by status class since the last tick
+        self._types = dict(settings.types)
+        self._entries: dict[str, CachedFile] = {}
+        self._missing: dict[str, MissingFile] = {}
+        self._memory = self._open_files = 0
+        self._hashes: dict[FileStamp, bytes] = {}
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
         self._hashing = DiskThreads(loop, "hashes", 1)
         self._devices: dict[int, bool] = {}
-        self._told_at = -60.0
+        self._logged_at = -60.0
         self._closed_at = 0.0
 
     def close(self) -> None:
@@ -179,271 +214,290 @@ class Folder:
 
     # Cache lookups.
 
-    def known(self, name: str, now: float) -> Found | None:
+    def get_cached(self, name: str, now: float) -> LookupResult | None:
         """Return the cache entry for `name`, or None if a disk lookup is needed."""
-        known = self._known.get(name)
-        if known is None:
-            return self._known_missing(name, now) if self._missing else None
-        since, idle = now - known.looked_at, now - known.asked_at
-        known.asked_at = now
-        if since < _LOOK_AGAIN_S:
-            return known
-        if known.remote or idle > _WARM_S or any(map(mark_at, known.absent)):
+        entry = self._entries.get(name)
+        if entry is None:
+            return self._get_cached_missing(name, now) if self._missing else None
+        since, idle = now - entry.checked_at, now - entry.used_at
+        entry.used_at = now
+        if since < _RECHECK_S:
+            return entry
+        if entry.remote or idle > _WARM_S or any(map(stat_stamp, entry.absent)):
             return None
-        if not all(form.is_current for form in known.forms.values()):
+        if not all(variant.is_current for variant in entry.variants.values()):
             return None
-        known.looked_at = now
-        return known
+        entry.checked_at = now
+        return entry
 
-    def is_current(self, known: Known, form: Form, now: float) -> bool:
+    def is_current(self, entry: CachedFile, variant: Representation, now: float) -> bool:
         """Whether a cached variant is still valid. `now` is monotonic time."""
-        if known.remote or now - form.looked_at < SAME_S:
+        if entry.remote or now - variant.checked_at < STAT_INTERVAL_S:
             return True
-        current = form.is_current
+        current = variant.is_current
         if current:
-            form.looked_at = now
+            variant.checked_at = now
         return current
 
     def close_idle(self) -> None:
         """Close large files that are not being requested, so deleted ones free their disk space."""
         now = monotonic()
-        if not self._open or now < self._closed_at + _WARM_S:
+        if not self._open_files or now < self._closed_at + _WARM_S:
             return
         self._closed_at = now
         idle = [
-            (name, known)
-            for name, known in self._known.items()
-            if known.open and now - known.asked_at > _WARM_S
+            (name, entry)
+            for name, entry in self._entries.items()
+            if entry.open_files and now - entry.used_at > _WARM_S
         ]
         for name, _ in idle:
-            self._forget(name)
+            self._evict(name)
         if idle:  # Use a thread, because the last close of a large deleted file frees its blocks.
-            self.disk.do(idle.clear, lambda _: None)
+            self.disk.submit(idle.clear, lambda _: None)
 
-    def _known_missing(self, name: str, now: float) -> Missing | None:
+    def _get_cached_missing(self, name: str, now: float) -> MissingFile | None:
         at = name.find("/")
         while True:
             missing = self._missing.get(name if at < 0 else name[:at])
             if missing is not None:
-                if now - missing.asked_at <= _WARM_S and mark_at(missing.place) == missing.mark:
-                    missing.asked_at = now
+                if now - missing.used_at <= _WARM_S and stat_stamp(missing.parent) == missing.stamp:
+                    missing.used_at = now
                     return missing
                 del self._missing[missing.name]
                 return None
-            if at < 0 or at > NAME_KEPT_MAX:
+            if at < 0 or at > NAME_CACHED_MAX:
                 return None
             at = name.find("/", at + 1)
 
     # Disk lookups.
 
-    def look(self, name: str, then: Callable[[Found | OSError], None]) -> bool:
-        """Look up `name` in a thread and call `then`. Return False if the queue is full."""
-        if self.disk.pending >= WAITING_MAX:
+    def look_up(self, name: str, on_done: Callable[[LookupResult | OSError], None]) -> bool:
+        """Look up `name` in a thread and call `on_done`. Return False if the queue is full."""
+        if self.disk.pending >= PENDING_JOBS_MAX:
             return False
 
-        def found(what: Found | OSError) -> None:
-            if isinstance(what, Known):
-                self._keep(name, what)
-                for form in what.forms.values():
-                    if form.file is not None and not form.etag:
-                        self._name_later(form, form.file)
-            elif isinstance(what, Missing) and what.mark and len(what.name) <= NAME_KEPT_MAX:
-                if len(self._missing) >= KNOWN_MAX:
+        def on_result(result: LookupResult | OSError) -> None:
+            if isinstance(result, CachedFile):
+                self._insert(name, result)
+                for variant in result.variants.values():
+                    if variant.file is not None and not variant.etag:
+                        self._schedule_etag(variant, variant.file)
+            elif (
+                isinstance(result, MissingFile)
+                and result.stamp
+                and len(result.name) <= NAME_CACHED_MAX
+            ):
+                if len(self._missing) >= ENTRIES_MAX:
                     self._missing.clear()
-                self._missing[what.name] = what
-            elif isinstance(what, OSError):
-                self._tell(name, what)
-            then(what)
+                self._missing[result.name] = result
+            elif isinstance(result, OSError):
+                self._log_error(name, result)
+            on_done(result)
 
-        self.disk.do(lambda: self._look(name), found)
+        self.disk.submit(lambda: self._look_up_blocking(name), on_result)
         return True
 
-    def _name_later(self, form: Form, file: OpenFile) -> None:
+    def _schedule_etag(self, variant: Representation, file: OpenFile) -> None:
         """Compute a large file's ETag in the background. It is served without one until then."""
 
-        def named(etag: bytes | OSError) -> None:
+        def on_etag(etag: bytes | OSError) -> None:
             if not isinstance(etag, OSError):
-                form.name(etag)
+                variant.set_etag(etag)
 
         if self._hashing.pending < HASHES_MAX:
-            self._hashing.do(lambda: self._hash(file, form.mark), named)
+            self._hashing.submit(lambda: self._compute_etag(file, variant.stamp), on_etag)
 
-    def _tell(self, name: str, error: OSError) -> None:
+    def _log_error(self, name: str, error: OSError) -> None:
         """Log a file error, at most once a minute."""
-        if monotonic() - self._told_at >= 60:
-            self._told_at = monotonic()
-            log.warning("files: %r in %s: %s", name, self.plan.folder, excuse(error))
+        if monotonic() - self._logged_at >= 60:
+            self._logged_at = monotonic()
+            log.warning(
+                "files: %r in %s: %s", name, self.settings.folder, describe_read_error(error)
+            )
 
-    def _keep(self, name: str, known: Known) -> None:
-        self._forget(name)
-        if any(form.mark[4] + _YOUNG_NS > time.time_ns() for form in known.forms.values()):
-            return
-        self._known[name] = known
-        self._held += known.size
-        self._open += known.open
-        while (
-            self._held > self.memory_max
-            or self._open > self.open_max
-            or len(self._known) > KNOWN_MAX
+    def _insert(self, name: str, entry: CachedFile) -> None:
+        self._evict(name)
+        if any(
+            variant.stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
+            for variant in entry.variants.values()
         ):
-            first = next(iter(self._known))
-            oldest = self._known[first]
-            if oldest.asked_at > oldest.looked_at and not oldest.spared:
-                oldest.spared = True  # It was requested again, so it gets a second chance.
-                self._known[first] = self._known.pop(first)
+            return
+        self._entries[name] = entry
+        self._memory += entry.size
+        self._open_files += entry.open_files
+        while (
+            self._memory > self.memory_max
+            or self._open_files > self.open_max
+            or len(self._entries) > ENTRIES_MAX
+        ):
+            first = next(iter(self._entries))
+            oldest = self._entries[first]
+            if oldest.used_at > oldest.checked_at and not oldest.second_chance:
+                oldest.second_chance = True  # It was requested again, so it gets a second chance.
+                self._entries[first] = self._entries.pop(first)
             else:
-                self._forget(first)
+                self._evict(first)
 
-    def _forget(self, name: str) -> None:
-        known = self._known.pop(name, None)
-        if known is not None:
-            self._held -= known.size
-            self._open -= known.open
+    def _evict(self, name: str) -> None:
+        entry = self._entries.pop(name, None)
+        if entry is not None:
+            self._memory -= entry.size
+            self._open_files -= entry.open_files
 
     # The following methods run in disk threads.
 
-    def _look(self, name: str) -> Found:
-        found = self._resolve(name)
-        if isinstance(found, Known):
-            for form in found.forms.values():
-                form.suffix = form.path[len(self._path(name)) :]
+    def _look_up_blocking(self, name: str) -> LookupResult:
+        found = self._resolve_name(name)
+        if isinstance(found, CachedFile):
+            for variant in found.variants.values():
+                variant.suffix = variant.path[len(self._full_path(name)) :]
         return found
 
-    def _resolve(self, name: str) -> Found:
+    def _resolve_name(self, name: str) -> LookupResult:
         if not name or name.endswith("/"):
-            return self._look_at(name + INDEX) or self._first_missing(name + INDEX)
-        if (known := self._look_at(name)) is not None:
-            return known
-        if self._look_at(f"{name}/{INDEX}") is not None:
-            return Unslashed()
-        if (known := self._look_at(name + PAGE)) is not None:
-            first = (self._path(name), self._path(f"{name}/{INDEX}"))
-            known.absent += tuple(path for path in first if mark_at(path) is None)
-            return known
+            return self._try_load(name + INDEX) or self._first_missing(name + INDEX)
+        if (entry := self._try_load(name)) is not None:
+            return entry
+        if self._try_load(f"{name}/{INDEX}") is not None:
+            return NeedsTrailingSlash()
+        if (entry := self._try_load(name + HTML_SUFFIX)) is not None:
+            first = (self._full_path(name), self._full_path(f"{name}/{INDEX}"))
+            entry.absent += tuple(path for path in first if stat_stamp(path) is None)
+            return entry
         return self._first_missing(name)
 
-    def _look_at(self, name: str) -> Known | None:
+    def _try_load(self, name: str) -> CachedFile | None:
         try:
-            return self._with_codings(name, self._open_form(name, "", ""))
+            return self._load_variants(name, self._open_variant(name, "", ""))
         except OSError as error:
             if error.errno in _NO_FILE:
                 return None
             raise
 
-    def _with_codings(self, full: str, first: Form) -> Known:
+    def _load_variants(self, full: str, first: Representation) -> CachedFile:
         """Return a cache entry for a file and its precompressed variants."""
-        forms, absent = {"": first}, []
-        for coding, ending in CODINGS:
+        variants, absent = {"": first}, []
+        for coding, suffix in CODINGS:
             try:
-                form = self._open_form(full, coding, ending)
+                variant = self._open_variant(full, coding, suffix)
             except OSError:
-                absent.append(self._path(full + ending))
+                absent.append(self._full_path(full + suffix))
                 continue
-            if form.mark[3] >= first.mark[3] - _BEHIND_S * 1e9:
-                forms[coding] = form
-        if len(forms) > 1:
-            for form in forms.values():
-                form.lines += b"\r\nVary: Accept-Encoding"
-                form.name(form.etag)
-        return Known(forms, tuple(absent), remote=self._is_remote(first.mark[0]))
+            if variant.stamp[3] >= first.stamp[3] - _VARIANT_LAG_S * 1e9:
+                variants[coding] = variant
+        if len(variants) > 1:
+            for variant in variants.values():
+                variant.lines += b"\r\nVary: Accept-Encoding"
+                variant.set_etag(variant.etag)
+        return CachedFile(variants, tuple(absent), remote=self._is_remote(first.stamp[0]))
 
-    def _path(self, name: str) -> str:
-        return os.path.join(self.plan.folder, name)
+    def _full_path(self, name: str) -> str:
+        return os.path.join(self.settings.folder, name)
 
-    def _open_form(self, name: str, coding: str, ending: str) -> Form:
-        plan = self.plan
-        fd = open_below(
-            plan.folder, name + ending, links=plan.links, public=plan.public, barred=self.barred
+    def _open_variant(self, name: str, coding: str, suffix: str) -> Representation:
+        settings = self.settings
+        fd = open_beneath(
+            settings.folder,
+            name + suffix,
+            links=settings.links,
+            public=settings.public,
+            private=self.private,
         )
         file = OpenFile(fd)
         found = os.fstat(fd)
-        mark = mark_of(found)
-        lines = f"\r\nContent-Type: {type_of(name, self._types)}"
+        stamp = stamp_from_stat(found)
+        lines = f"\r\nContent-Type: {mime_type(name, self._types)}"
         if coding:
             lines += f"\r\nContent-Encoding: {coding}"
-        modified = formatted(found.st_mtime)
+        modified = format_mtime(found.st_mtime)
         if modified:
             lines += f"\r\nLast-Modified: {modified}"
         lines += "\r\nAccept-Ranges: bytes"
-        if self._is_page(name):
+        if self._is_mutable_page(name):
             lines += "\r\nCache-Control: no-cache"
-        elif plan.cache_control:
-            lines += f"\r\nCache-Control: {plan.cache_control}"
-        form = Form(self._path(name + ending), mark, lines.encode("latin-1"), modified.encode())
-        form.real = name_within(plan.folder, fd)
-        if name == plan.missing and name.endswith(NOT_FOUND):
-            form.status = 404
-        if mark[2] <= KEPT_BYTES_MAX:
-            form.body = file.read(mark[2] + 1, 0)
-            if len(form.body) != mark[2]:  # The file is being written, so serve what was read.
-                form.size = len(form.body)
-            form.name(_tag(blake2b(form.body, digest_size=_TAG_BYTES).hexdigest()))
-            return form
-        form.file = file
-        if mark in self._hashes or mark[2] <= HASHED_AT_ONCE:
-            form.name(self._hash(file, mark))
-        return form
+        elif settings.cache_control:
+            lines += f"\r\nCache-Control: {settings.cache_control}"
+        variant = Representation(
+            self._full_path(name + suffix), stamp, lines.encode("latin-1"), modified.encode()
+        )
+        variant.real_path = relative_fd_path(settings.folder, fd)
+        if name == settings.missing and name.endswith(NOT_FOUND):
+            variant.status = 404
+        if stamp[2] <= CACHED_BYTES_MAX:
+            variant.body = file.read(stamp[2] + 1, 0)
+            if len(variant.body) != stamp[2]:  # The file is being written, so serve what was read.
+                variant.size = len(variant.body)
+            variant.set_etag(
+                _format_etag(blake2b(variant.body, digest_size=_TAG_BYTES).hexdigest())
+            )
+            return variant
+        variant.file = file
+        if stamp in self._hashes or stamp[2] <= SYNC_HASH_BYTES_MAX:
+            variant.set_etag(self._compute_etag(file, stamp))
+        return variant
 
-    def _is_page(self, name: str) -> bool:
+    def _is_mutable_page(self, name: str) -> bool:
         """Whether the file is a page that any release may change, even if assets are immutable."""
-        plan = self.plan
-        return name == plan.missing or ("immutable" in plan.cache_control and name.endswith(PAGE))
+        settings = self.settings
+        return name == settings.missing or (
+            "immutable" in settings.cache_control and name.endswith(HTML_SUFFIX)
+        )
 
-    def _hash(self, file: OpenFile, mark: Mark) -> bytes:
+    def _compute_etag(self, file: OpenFile, stamp: FileStamp) -> bytes:
         """Return an ETag from the content, because all files in an image may have one mtime."""
-        if (known := self._hashes.get(mark)) is not None:
-            return known
+        if (cached := self._hashes.get(stamp)) is not None:
+            return cached
         digest, at = blake2b(digest_size=_TAG_BYTES), 0
-        while piece := file.read(HASHED_BYTES, at):
+        while piece := file.read(HASH_READ_BYTES, at):
             digest.update(piece)
             at += len(piece)
-        etag = _tag(digest.hexdigest())
-        if len(self._hashes) >= KNOWN_MAX:
+        etag = _format_etag(digest.hexdigest())
+        if len(self._hashes) >= ENTRIES_MAX:
             self._hashes.clear()
-        self._hashes[mark] = etag
+        self._hashes[stamp] = etag
         return etag
 
-    def _first_missing(self, name: str) -> Missing:
+    def _first_missing(self, name: str) -> MissingFile:
         """Find the first missing path component. Everything below it is missing too."""
         parts = name.split("/")
         for at in range(len(parts)):
-            place = self._path("/".join(parts[:at]))
-            mark = mark_at(place)
-            if mark is None and not at:
+            parent = self._full_path("/".join(parts[:at]))
+            stamp = stat_stamp(parent)
+            if stamp is None and not at:
                 raise FileNotFoundError(errno.ENOENT, "the directory does not exist")
-            if mark is None:
+            if stamp is None:
                 break
             part = "/".join(parts[: at + 1])
-            if not os.path.lexists(self._path(part)):
-                young = mark[4] + _YOUNG_NS > time.time_ns() or self._is_remote(mark[0])
+            if not os.path.lexists(self._full_path(part)):
+                recent = stamp[4] + _RECENT_CHANGE_NS > time.time_ns() or self._is_remote(stamp[0])
                 # If NAME.html exists, only the paths below NAME are missing, so do not cache.
-                unsure = young or os.path.lexists(self._path(part + PAGE))
-                return Missing(part, place, None if unsure else mark)
-        return Missing(name, "", None)  # The file exists, but must not be served.
+                unsure = recent or os.path.lexists(self._full_path(part + HTML_SUFFIX))
+                return MissingFile(part, parent, None if unsure else stamp)
+        return MissingFile(name, "", None)  # The file exists, but must not be served.
 
     def _is_remote(self, device: int) -> bool:
         """Whether the device is a network or FUSE file system, either of which may hang."""
         if device not in self._devices:
-            self._devices[device] = _lies_elsewhere(device)
+            self._devices[device] = _is_remote_mount(device)
         return self._devices[device]
 
 
-def _lies_elsewhere(device: int) -> bool:
+def _is_remote_mount(device: int) -> bool:
     named = f"{os.major(device)}:{os.minor(device)}"
     with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as mounts:
         for line in mounts:
-            way, _, kind = line.partition(" - ")
-            if way.split(" ", 3)[2] == named:
+            mount, _, kind = line.partition(" - ")
+            if mount.split(" ", 3)[2] == named:
                 return kind.startswith(_REMOTE)
     return False
 
 
-def formatted(modified: float) -> str:
+def format_mtime(modified: float) -> str:
     """Return an mtime as an HTTP date, or "" if it is a placeholder or out of range."""
-    if _DATELESS < modified < _DATES_END:
+    if _PLACEHOLDER_MTIME_MAX < modified < _DATES_END:
         return formatdate(int(modified), usegmt=True)
     return ""
 
 
-def _tag(digits: str) -> bytes:
+def _format_etag(digits: str) -> bytes:
     return b'"%b"' % digits.encode()

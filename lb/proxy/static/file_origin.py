@@ -17,21 +17,21 @@ from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import LengthBody
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.bodies.splice_upload import descriptor_of
-from lb.proxy.static.io_threads import DiskThreads, OpenFile, read_at_once
+from lb.proxy.bodies.splice_upload import socket_fd
+from lb.proxy.static.io_threads import DiskThreads, OpenFile, read_nowait
 
 if TYPE_CHECKING:
     import asyncio
 
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 PIECE_BYTES: Final = 128 * 1024  # size of one copied piece
-SENT_BYTES: Final = 1024**2  # maximum for one sendfile(2) call
+SENDFILE_BYTES: Final = 1024**2  # maximum for one sendfile(2) call
 # the kernel's readahead size, so one probed byte covers this range
 PROBED_BYTES: Final = 128 * 1024
 WARM_S: Final = 1.0  # how long data found in the page cache is assumed to stay there
-_NOT_SO: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # sendfile(2) is not supported
+_UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # sendfile(2) is not supported
 ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
 
 
@@ -52,14 +52,14 @@ class FileOrigin(LocalOrigin):
         self._head = head
         self._at, self._end = start, end
         self._loop = disk.loop
-        self._exchange: RunningExchange | None = None
+        self._exchange: ExchangeInterface | None = None
         self._paused = False
         self._busy = False  # A callback from a thread or the event loop is pending.
         self._socket = -1  # a duplicate of the client's socket, while waiting for writability
 
-    def begin(
+    def send_request(
         self,
-        exchange: RunningExchange,
+        exchange: ExchangeInterface,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -67,119 +67,121 @@ class FileOrigin(LocalOrigin):
         now: float,
     ) -> None:
         self._exchange = exchange
-        exchange.response_started(self._head, LengthBody(self._end - self._at), b"", now)
-        self._go_on()
+        exchange.on_response_head(self._head, LengthBody(self._end - self._at), b"", now)
+        self._send_more()
 
     def pause_reading(self) -> None:
         self._paused = True
 
     def resume_reading(self) -> None:
         self._paused = False
-        self._go_on()
+        self._send_more()
 
-    def release(self, exchange: RunningExchange, now: float) -> None:
+    def release(self, exchange: ExchangeInterface, now: float) -> None:
         self.close()
 
     def close(self) -> None:
         self._exchange = None
         self._stop_waiting()
 
-    def _go_on(self) -> None:
+    def _send_more(self) -> None:
         """Send as much as possible, choosing between sendfile(2) and copying each time."""
         exchange = self._exchange
         if exchange is None or self._paused or self._busy or self._at == self._end:
             return
-        client = exchange.bare_client()
+        client = exchange.client_splice_target()
         if client is None:
-            self._send_piece(exchange)
+            self._copy_chunk(exchange)
         else:
-            self._send_by_kernel(exchange, client)
+            self._send_with_sendfile(exchange, client)
 
-    def _later(self) -> None:
+    def _schedule_send(self) -> None:
         """Continue in the next event loop iteration."""
         self._busy = True
-        self._loop.call_soon(self._free)
+        self._loop.call_soon(self._resume_send)
 
-    def _free(self) -> None:
+    def _resume_send(self) -> None:
         self._busy = False
-        self._go_on()
+        self._send_more()
 
     # Copying.
 
-    def _send_piece(self, exchange: RunningExchange) -> None:
+    def _copy_chunk(self, exchange: ExchangeInterface) -> None:
         size, at, fd = min(PIECE_BYTES, self._end - self._at), self._at, self._file.fd
-        data = read_at_once(fd, size, at)
+        data = read_nowait(fd, size, at)
         if data is not None:
-            self._sent(exchange, data)
+            self._on_chunk_read(exchange, data)
             return
 
-        def read(data: bytes | OSError) -> None:
+        def on_read(data: bytes | OSError) -> None:
             self._busy = False
             if self._exchange is not None:
-                self._sent(self._exchange, b"" if isinstance(data, OSError) else data)
+                self._on_chunk_read(self._exchange, b"" if isinstance(data, OSError) else data)
 
         self._busy = True
-        self._disk.do(lambda: os.pread(fd, size, at), read)
+        self._disk.submit(lambda: os.pread(fd, size, at), on_read)
 
-    def _sent(self, exchange: RunningExchange, data: bytes) -> None:
+    def _on_chunk_read(self, exchange: ExchangeInterface, data: bytes) -> None:
         if not data:
-            self._fail(exchange)
+            self._fail_response(exchange)
             return
         self._at += len(data)
-        exchange.response_continued(data)
+        exchange.on_response_data(data)
         if self._at == self._end:
-            self._finish()
+            self._end_response()
         else:
-            self._later()
+            self._schedule_send()
 
     # sendfile(2).
 
-    def _send_by_kernel(self, exchange: RunningExchange, client: asyncio.Transport) -> None:
+    def _send_with_sendfile(self, exchange: ExchangeInterface, client: asyncio.Transport) -> None:
         for _ in range(ROUNDS_MAX):
-            size = min(SENT_BYTES, self._end - self._at)
-            if not self._is_in_memory(size):
+            size = min(SENDFILE_BYTES, self._end - self._at)
+            if not self._is_in_page_cache(size):
                 self._read_ahead(size)
                 return
-            sent = self._push(exchange, client, size)
+            sent = self._call_sendfile(exchange, client, size)
             if sent < 0:
                 return
             if self._at == self._end:
-                self._finish()
+                self._end_response()
                 return
             if sent < size:
-                self._await_room(exchange, client)
+                self._wait_writable(exchange, client)
                 return
-        self._later()
+        self._schedule_send()
 
-    def _push(self, exchange: RunningExchange, client: asyncio.Transport, size: int) -> int:
+    def _call_sendfile(
+        self, exchange: ExchangeInterface, client: asyncio.Transport, size: int
+    ) -> int:
         """Call sendfile(2). Return the bytes sent, or -1 after a failure or fallback to copying."""
         try:
-            sent = os.sendfile(descriptor_of(client), self._file.fd, self._at, size)
+            sent = os.sendfile(socket_fd(client), self._file.fd, self._at, size)
         except BlockingIOError:
             return 0
         except OSError as error:
-            if error.errno in _NOT_SO:
-                self._send_piece(exchange)
+            if error.errno in _UNSUPPORTED:
+                self._copy_chunk(exchange)
                 return -1
             self.close()
             client.abort()  # Its protocol ends the exchange.
             return -1
         if not sent:
-            self._fail(exchange)
+            self._fail_response(exchange)
             return -1
         self._at += sent
-        exchange.response_passed(sent)
+        exchange.on_response_spliced(sent)
         return sent
 
-    def _is_in_memory(self, size: int) -> bool:
+    def _is_in_page_cache(self, size: int) -> bool:
         fd, at, now = self._file.fd, self._at, monotonic()
-        if now < self._file.warm.get(at, 0.0):
+        if now < self._file.cached_until.get(at, 0.0):
             return True
         for each in range(at, at + size, PROBED_BYTES):
-            if read_at_once(fd, 1, each) is None:
+            if read_nowait(fd, 1, each) is None:
                 return False
-        if not at % SENT_BYTES:
-            self._file.warm[at] = now + WARM_S
+        if not at % SENDFILE_BYTES:
+            self._file.cached_until[at] = now + WARM_S
         return True
 
     def _read_ahead(self, size: int) -> None:
@@ -191,24 +193,24 @@ class FileOrigin(LocalOrigin):
                 os.pread(fd, PIECE_BYTES, each)
             return b""
 
-        def then(_: bytes | OSError) -> None:
+        def on_done(_: bytes | OSError) -> None:
             self._busy = False
             if self._exchange is not None:
-                self._send_piece(self._exchange)  # This reports any disk error.
+                self._copy_chunk(self._exchange)  # This reports any disk error.
 
         self._busy = True
-        self._disk.do(read, then)
+        self._disk.submit(read, on_done)
 
-    def _await_room(self, exchange: RunningExchange, client: asyncio.Transport) -> None:
+    def _wait_writable(self, exchange: ExchangeInterface, client: asyncio.Transport) -> None:
         """Send whenever the socket is writable, pausing the protocol as its transport would."""
         protocol = client.get_protocol()
 
-        def has_room() -> None:
-            exchange, size = self._exchange, min(SENT_BYTES, self._end - self._at)
+        def on_writable() -> None:
+            exchange, size = self._exchange, min(SENDFILE_BYTES, self._end - self._at)
             if exchange is None:
                 return
-            ready = self._is_in_memory(size)
-            if ready and self._push(exchange, client, size) < 0:
+            ready = self._is_in_page_cache(size)
+            if ready and self._call_sendfile(exchange, client, size) < 0:
                 return
             if ready and self._at < self._end:
                 protocol.pause_writing()  # Repeated on progress, to restart the timeout.
@@ -216,15 +218,15 @@ class FileOrigin(LocalOrigin):
             self._stop_waiting()
             protocol.resume_writing()  # This resumes sending, if there is more.
             if self._at == self._end:
-                self._finish()
+                self._end_response()
 
         # uvloop refuses to watch a descriptor that a transport owns, so watch a duplicate.
         try:
-            self._socket = os.dup(descriptor_of(client))
+            self._socket = os.dup(socket_fd(client))
         except OSError:  # No descriptor is available, so let the transport buffer a piece.
-            self._send_piece(exchange)
+            self._copy_chunk(exchange)
             return
-        self._loop.add_writer(self._socket, has_room)
+        self._loop.add_writer(self._socket, on_writable)
         protocol.pause_writing()
 
     def _stop_waiting(self) -> None:
@@ -235,10 +237,10 @@ class FileOrigin(LocalOrigin):
 
     # Completion.
 
-    def _finish(self) -> None:
+    def _end_response(self) -> None:
         exchange = self._exchange
         if exchange is not None:  # Otherwise the exchange ended during the last write.
-            exchange.response_ended(monotonic(), reusable=True)
+            exchange.on_response_end(monotonic(), reusable=True)
 
-    def _fail(self, exchange: RunningExchange) -> None:
+    def _fail_response(self, exchange: ExchangeInterface) -> None:
         exchange.end_early(Reply(500, "our_error", "the file is unreadable or was truncated"))

@@ -13,37 +13,51 @@ from typing import TYPE_CHECKING, Final
 
 from lb.http.conditional import (
     NOT_MODIFIED,
-    PART,
+    OK,
+    PARTIAL_CONTENT,
     UNCONDITIONAL,
-    WHOLE,
     Selection,
-    conditions_of,
-    head_of_part,
-    select,
+    derive_response_head,
+    evaluate_conditions,
+    request_conditions,
 )
 from lb.http.file_guards import FileGuards, FileRequest
 from lb.http.local_reply import Reply
-from lb.http.message import field_values
-from lb.http.routing import host_in
-from lb.http.static_paths import codings_taken, name_below, prefix_of, takes_pages, with_slash
+from lb.http.message import header_values
+from lb.http.routing import normalise_host
+from lb.http.static_paths import (
+    accepted_encodings,
+    accepts_html,
+    add_trailing_slash,
+    mount_prefix,
+    resolve_file_name,
+)
 from lb.http1.framing import LengthBody
-from lb.proxy.static.file_cache import KNOWN_MAX, Folder, Form, Found, Known, Missing, Unslashed
+from lb.proxy.static.file_cache import (
+    ENTRIES_MAX,
+    CachedFile,
+    FileCache,
+    LookupResult,
+    MissingFile,
+    NeedsTrailingSlash,
+    Representation,
+)
 from lb.proxy.static.file_origin import FileOrigin
 
 if TYPE_CHECKING:
     from lb.model import Route
-    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.exchange_interface import ExchangeInterface
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
-_NOT_THERE: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
+_NOT_FOUND: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
 _BUSY: Final = Reply(
     503, "resource_limited", "too many requests are waiting for disk I/O in this directory"
 )
-TARGET_KEPT_MAX: Final = 256  # longest request target that is cached, in bytes
-_GIVEN: Final = LengthBody(0)  # used when the whole body is passed with the headers
+TARGET_CACHED_MAX: Final = 256  # longest request target that is cached, in bytes
+_COMPLETE_BODY: Final = LengthBody(0)  # used when the whole body is passed with the headers
 
 
-class _ReadHeaders:
+class _TrackedHeaders:
     """A request's headers. A decision that has read them cannot be reused for other requests."""
 
     __slots__ = ("_block", "used")
@@ -55,81 +69,92 @@ class _ReadHeaders:
     def values(self, name: str) -> list[str]:
         """Return the values of all headers with this lower-case name."""
         self.used = True
-        return [value.decode("latin-1") for value in field_values(self._block, name.encode())]
+        return [value.decode("latin-1") for value in header_values(self._block, name.encode())]
 
 
-class ServedFiles:
+class StaticHandler:
     """Serves the files of one route."""
 
-    __slots__ = ("_allowed", "_folder", "_guards", "_missing", "_names", "_prefix")
+    __slots__ = ("_allowed", "_cache", "_fallback", "_guards", "_names", "_prefix")
 
-    def __init__(self, folder: Folder, route: Route, guards: FileGuards | None) -> None:
+    def __init__(self, cache: FileCache, route: Route, guards: FileGuards | None) -> None:
         self._guards = guards
         self._allowed: dict[tuple[bytes, bytes | None, bytes, str, str], bool] = {}
-        self._folder = folder
-        self._prefix = prefix_of(route.path)
-        self._missing = folder.plan.missing
+        self._cache = cache
+        self._prefix = mount_prefix(route.path)
+        self._fallback = cache.settings.missing
         self._names: dict[bytes, str] = {}  # file names cached by request target
 
-    def answer(self, exchange: RunningExchange, target: bytes) -> bool:
+    def try_serve(self, exchange: ExchangeInterface, target: bytes) -> bool:
         """Respond now or later. Return False if the request should go to the upstream."""
         if exchange.method not in (b"GET", b"HEAD"):
-            if exchange.goes_out:
+            if exchange.has_upstream:
                 return False
-            self._answer(
+            self._send_reply(
                 exchange, Reply(405, "no_route", "static files support only GET and HEAD", _ALLOW)
             )
             return True
-        exchange.backend_key = self._folder.plan.folder
+        exchange.backend_key = self._cache.settings.folder
         name = self._names.get(target)
         if name is None:
-            name = name_below(target, self._prefix)
-            if name is not None and len(target) <= TARGET_KEPT_MAX:
-                if len(self._names) >= KNOWN_MAX:
+            name = resolve_file_name(target, self._prefix)
+            if name is not None and len(target) <= TARGET_CACHED_MAX:
+                if len(self._names) >= ENTRIES_MAX:
                     self._names.clear()
                 self._names[target] = name
         if name is None:
-            return self._lacks(exchange)
-        return self._find(exchange, target, name, page=False)
+            return self._handle_missing(exchange)
+        return self._serve_file(exchange, target, name, fallback=False)
 
-    def _answer(self, exchange: RunningExchange, reply: Reply) -> None:
+    def _send_reply(self, exchange: ExchangeInterface, reply: Reply) -> None:
         """Send a response that has no file."""
-        self._folder.answers[reply.status // 100] += 1
-        exchange.answer(reply)
+        self._cache.responses[reply.status // 100] += 1
+        exchange.respond(reply)
 
-    def _find(self, exchange: RunningExchange, target: bytes, name: str, *, page: bool) -> bool:
+    def _serve_file(
+        self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool
+    ) -> bool:
         now = monotonic()
-        found = self._folder.known(name, now)
-        if isinstance(found, Known) and self._send(exchange, found, now):
+        found = self._cache.get_cached(name, now)
+        if isinstance(found, CachedFile) and self._send_file(exchange, found, now):
             return True
-        if isinstance(found, Missing):
-            return not page and self._lacks(exchange)
-        self._look(exchange, target, name, page=page)
+        if isinstance(found, MissingFile):
+            return not fallback and self._handle_missing(exchange)
+        self._look_up_on_disk(exchange, target, name, fallback=fallback)
         return True
 
-    def _look(self, exchange: RunningExchange, target: bytes, name: str, *, page: bool) -> None:
+    def _look_up_on_disk(
+        self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool
+    ) -> None:
         """Look up the file in a disk thread, then respond."""
 
-        def then(what: Found | OSError) -> None:
-            if exchange.unanswered and not self._go_on(exchange, target, what, page=page):
-                exchange.look_again(monotonic())
+        def on_done(result: LookupResult | OSError) -> None:
+            if exchange.awaiting_response and not self._on_lookup_done(
+                exchange, target, result, fallback=fallback
+            ):
+                exchange.try_cache_or_proxy(monotonic())
 
-        if not self._folder.look(name, then):
-            self._answer(exchange, _BUSY)
+        if not self._cache.look_up(name, on_done):
+            self._send_reply(exchange, _BUSY)
 
-    def _go_on(
-        self, exchange: RunningExchange, target: bytes, what: Found | OSError, *, page: bool
+    def _on_lookup_done(
+        self,
+        exchange: ExchangeInterface,
+        target: bytes,
+        result: LookupResult | OSError,
+        *,
+        fallback: bool,
     ) -> bool:
         """Respond with the result of a disk lookup. Return False to use the upstream."""
-        match what:
-            case Known():
-                self._send(exchange, what, monotonic(), sure=True)
-            case Unslashed() if not page:
-                self._answer(
-                    exchange, Reply(301, "ok", "", (("Location", with_slash(target)),), "")
+        match result:
+            case CachedFile():
+                self._send_file(exchange, result, monotonic(), fresh=True)
+            case NeedsTrailingSlash() if not fallback:
+                self._send_reply(
+                    exchange, Reply(301, "ok", "", (("Location", add_trailing_slash(target)),), "")
                 )
             case PermissionError():
-                self._answer(
+                self._send_reply(
                     exchange,
                     Reply(
                         403,
@@ -137,104 +162,123 @@ class ServedFiles:
                         "the user that runs Accord has no permission to read the file",
                     ),
                 )
-            case FileNotFoundError() if exchange.goes_out:
+            case FileNotFoundError() if exchange.has_upstream:
                 return False  # Use the upstream while a deployment recreates the directory.
             case OSError():
-                self._answer(
+                self._send_reply(
                     exchange, Reply(503, "our_error", "cannot read the directory or its disk")
                 )
-            case _ if page:
-                self._answer(exchange, _NOT_THERE)
+            case _ if fallback:
+                self._send_reply(exchange, _NOT_FOUND)
             case _:
-                return self._lacks(exchange)
+                return self._handle_missing(exchange)
         return True
 
-    def _lacks(self, exchange: RunningExchange) -> bool:
+    def _handle_missing(self, exchange: ExchangeInterface) -> bool:
         """Respond for a missing file. Return False if the request should go to the upstream."""
-        if exchange.goes_out:
+        if exchange.has_upstream:
             return False
-        accept = field_values(exchange.head.fields.block, b"accept") if self._missing else []
-        if not (takes_pages(accept) and self._find(exchange, b"", self._missing, page=True)):
-            self._answer(exchange, _NOT_THERE)
+        accept = header_values(exchange.head.fields.block, b"accept") if self._fallback else []
+        if not (
+            accepts_html(accept) and self._serve_file(exchange, b"", self._fallback, fallback=True)
+        ):
+            self._send_reply(exchange, _NOT_FOUND)
         return True
 
-    def _send(
-        self, exchange: RunningExchange, known: Known, now: float, *, sure: bool = False
+    def _send_file(
+        self, exchange: ExchangeInterface, entry: CachedFile, now: float, *, fresh: bool = False
     ) -> bool:
         """
         Send the best variant for Accept-Encoding. Return False if the cache entry is stale.
 
-        `sure` skips that check, for an entry that has just been read from disk.
+        `fresh` skips that check, for an entry that has just been read from disk.
         """
         fields = exchange.head.fields
-        form = known.plain
-        if len(known.forms) > 1:
-            for coding in codings_taken(field_values(fields.block, b"accept-encoding")):
-                if coding in known.forms:
-                    form = known.forms[coding]
+        variant = entry.original
+        if len(entry.variants) > 1:
+            for coding in accepted_encodings(header_values(fields.block, b"accept-encoding")):
+                if coding in entry.variants:
+                    variant = entry.variants[coding]
                     break
         guards = self._guards
-        if guards is not None and form is not known.plain and not self._may(guards, exchange, form):
-            form = known.plain
-        if not (sure or self._folder.is_current(known, form, now)):
+        if (
+            guards is not None
+            and variant is not entry.original
+            and not self._is_allowed(guards, exchange, variant)
+        ):
+            variant = entry.original
+        if not (fresh or self._cache.is_current(entry, variant, now)):
             return False
-        if guards is not None and not self._may(guards, exchange, known.plain):
-            self._answer(exchange, _NOT_THERE)
+        if guards is not None and not self._is_allowed(guards, exchange, entry.original):
+            self._send_reply(exchange, _NOT_FOUND)
             return True
-        asked = conditions_of(fields)
-        chosen = form.whole
-        if asked is not UNCONDITIONAL and form.status == WHOLE:  # RFC 9110 13.2.1
-            chosen = select(
+        conditions = request_conditions(fields)
+        selection = variant.full_selection
+        if conditions is not UNCONDITIONAL and variant.status == OK:  # RFC 9110 13.2.1
+            selection = evaluate_conditions(
                 exchange.method,
-                asked,
-                etag=form.etag,
-                modified=form.modified,
-                size=form.size,
-                placed=form.placed,
+                conditions,
+                etag=variant.etag,
+                modified=variant.modified,
+                size=variant.size,
+                deployed_at=variant.deployed_at,
             )
-        self._folder.answers[chosen.status // 100] += 1
-        self._send_chosen(exchange, form, chosen, now)
+        self._cache.responses[selection.status // 100] += 1
+        self._send_selection(exchange, variant, selection, now)
         return True
 
-    def _may(self, guards: FileGuards, exchange: RunningExchange, form: Form) -> bool:
+    def _is_allowed(
+        self, guards: FileGuards, exchange: ExchangeInterface, variant: Representation
+    ) -> bool:
         """Whether this request may access the file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
-        key = (path, host, head.method, form.path, form.real)
+        key = (path, host, head.method, variant.path, variant.real_path)
         allowed = self._allowed.get(key)
         if allowed is not None:
             return allowed
-        headers = _ReadHeaders(head.fields.block)
-        guard = guards.guard_of(
-            FileRequest(host_in(host), path.decode("ascii"), head.method.decode(), headers.values),
-            form.path[len(os.path.join(self._folder.plan.folder, "")) :],
-            form.real,
-            form.suffix,
+        headers = _TrackedHeaders(head.fields.block)
+        guard = guards.find_guard(
+            FileRequest(
+                normalise_host(host), path.decode("ascii"), head.method.decode(), headers.values
+            ),
+            variant.path[len(os.path.join(self._cache.settings.folder, "")) :],
+            variant.real_path,
+            variant.suffix,
         )
-        if not headers.used and len(path) + len(host or b"") <= TARGET_KEPT_MAX:
-            if len(self._allowed) >= KNOWN_MAX:
+        if not headers.used and len(path) + len(host or b"") <= TARGET_CACHED_MAX:
+            if len(self._allowed) >= ENTRIES_MAX:
                 self._allowed.clear()
             self._allowed[key] = guard is None
         return guard is None
 
-    def _send_chosen(
-        self, exchange: RunningExchange, form: Form, chosen: Selection, now: float
+    def _send_selection(
+        self, exchange: ExchangeInterface, variant: Representation, selection: Selection, now: float
     ) -> None:
         """Send the response selected by the request's preconditions and Range header."""
-        status, head, body = chosen.status, form.head, form.body
+        status, head, body = selection.status, variant.head, variant.body
         if status == NOT_MODIFIED:
-            head = form.head_unchanged
-        elif status == PART:
-            head, body = head_of_part(head, chosen), body[chosen.start : chosen.end]
-        elif status != form.status:
-            said = chosen.content_range.decode()
-            exchange.answer(Reply(status, "ok", "", (("Content-Range", said),) if said else ()))
+            head = variant.head_304
+        elif status == PARTIAL_CONTENT:
+            head, body = (
+                derive_response_head(head, selection),
+                body[selection.start : selection.end],
+            )
+        elif status != variant.status:
+            content_range = selection.content_range.decode()
+            exchange.respond(
+                Reply(
+                    status, "ok", "", (("Content-Range", content_range),) if content_range else ()
+                )
+            )
             return
         if status == NOT_MODIFIED or exchange.method == b"HEAD":
-            exchange.response_started(head, None, b"", now)
-        elif form.file is None:
-            exchange.response_started(head, _GIVEN, body, now)
+            exchange.on_response_head(head, None, b"", now)
+        elif variant.file is None:
+            exchange.on_response_head(head, _COMPLETE_BODY, body, now)
         else:
-            exchange.serve(FileOrigin(form.file, self._folder.disk, head, chosen.start, chosen.end))
+            exchange.serve_locally(
+                FileOrigin(variant.file, self._cache.disk, head, selection.start, selection.end)
+            )
             return
-        exchange.response_ended(now, reusable=False)
+        exchange.on_response_end(now, reusable=False)

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WAITING_MAX: Final = 1_000  # queued jobs; callers check `pending`, or queue one job per client
+PENDING_JOBS_MAX: Final = 1_000  # queued jobs; callers check `pending`, or queue one job per client
 
 
 class DiskThreads:
@@ -26,46 +26,48 @@ class DiskThreads:
     of queued jobs.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, most: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads_max: int) -> None:
         self.loop = loop
         self._name = name
-        self._most = most
+        self._threads_max = threads_max
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
         self._jobs = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._closed = False
         self.pending = 0
 
-    def do(self, job: Callable[[], T], then: Callable[[T | OSError], None]) -> None:
-        """Run `job` in a thread, then call `then` on the event loop with its result."""
-        if len(self._threads) < min(self.pending + 1, self._most):
-            thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+    def submit(self, job: Callable[[], T], on_done: Callable[[T | OSError], None]) -> None:
+        """Run `job` in a thread, then call `on_done` on the event loop with its result."""
+        if len(self._threads) < min(self.pending + 1, self._threads_max):
+            thread = threading.Thread(target=self._run_jobs, name=self._name, daemon=True)
             try:
                 thread.start()
             except RuntimeError as error:  # No more threads can start; use the existing ones.
                 if not self._threads:
                     self.pending += 1
-                    self.loop.call_soon(self._done, then, OSError(errno.EAGAIN, str(error)))
+                    self.loop.call_soon(
+                        self._on_job_done, on_done, OSError(errno.EAGAIN, str(error))
+                    )
                     return
             else:
                 self._threads.append(thread)
         self.pending += 1
-        self._jobs.put((job, then))
+        self._jobs.put((job, on_done))
 
     def close(self) -> None:
         """Stop the threads once no job is pending. In-flight responses may still submit jobs."""
         self._closed = True
         if not self.pending:
-            self._end()
+            self._stop_threads()
 
-    def _end(self) -> None:
+    def _stop_threads(self) -> None:
         for _ in self._threads:
             self._jobs.put(None)
         self._threads.clear()
 
-    def _work(self) -> None:
+    def _run_jobs(self) -> None:
         while (item := self._jobs.get()) is not None:
-            job, then = item
+            job, on_done = item
             result: Any
             try:
                 result = job()
@@ -75,19 +77,19 @@ class DiskThreads:
                 log.exception("internal error: the file I/O thread %r failed", self._name)
                 result = OSError(errno.EIO, "a file I/O thread failed")
             try:
-                self.loop.call_soon_threadsafe(self._done, then, result)
+                self.loop.call_soon_threadsafe(self._on_job_done, on_done, result)
             except RuntimeError:  # The event loop is closed.
-                self._end()
+                self._stop_threads()
                 return
-            del item, job, then, result  # Do not keep these alive until the next job.
+            del item, job, on_done, result  # Do not keep these alive until the next job.
 
-    def _done(self, then: Callable[[Any], None], result: Any) -> None:
+    def _on_job_done(self, on_done: Callable[[Any], None], result: Any) -> None:
         self.pending -= 1
         try:
-            then(result)
+            on_done(result)
         finally:
             if self._closed and not self.pending:
-                self._end()
+                self._stop_threads()
 
 
 class OpenFile:
@@ -98,11 +100,13 @@ class OpenFile:
     passing `fd` around.
     """
 
-    __slots__ = ("fd", "warm")
+    __slots__ = ("cached_until", "fd")
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self.warm: dict[int, float] = {}  # by offset: until when to assume it is in the page cache
+        self.cached_until: dict[
+            int, float
+        ] = {}  # by offset: until when to assume it is in the page cache
 
     def read(self, size: int, offset: int) -> bytes:
         """Read `size` bytes at `offset`, or fewer at the end of the file."""
@@ -112,7 +116,7 @@ class OpenFile:
         os.close(self.fd)
 
 
-def read_at_once(fd: int, size: int, offset: int) -> bytes | None:
+def read_nowait(fd: int, size: int, offset: int) -> bytes | None:
     """Read from the page cache (RWF_NOWAIT). Return None unless all `size` bytes are there."""
     buffer = bytearray(size)
     try:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import admin_harness as office
+import admin_harness
 import pytest
 
-from lb.cluster import journal_replica
-from lb.cluster import leader_rpc as leader_calls
-from lb.cluster import raft_replica as replica
+from lb.cluster import journal_replica, leader_rpc, raft_replica
 from lb.cluster.stores import etcd, redis, zookeeper
 
 PATIENCE = 60.0
@@ -18,16 +16,16 @@ PATIENCE = 60.0
 @pytest.fixture(scope="package", autouse=True)
 def _patience() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(office, "PATIENCE", PATIENCE)
+        patch.setattr(admin_harness, "PATIENCE", PATIENCE)
         for module in (etcd, redis, zookeeper):
-            patch.setattr(module, "CALL_SECONDS_MAX", PATIENCE)
-        for module in (journal_replica, replica):
+            patch.setattr(module, "CALL_TIMEOUT_S", PATIENCE)
+        for module in (journal_replica, raft_replica):
             patch.setattr(module, "ANSWER_SECONDS_MAX", PATIENCE)
-        patch.setattr(leader_calls, "ASK_SECONDS_MAX", PATIENCE)
+        patch.setattr(leader_rpc, "FORWARD_TIMEOUT_S", PATIENCE)
         yield
 
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the production timeout for writes that cannot be committed."""
-    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 4.5)
+    monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 4.5)

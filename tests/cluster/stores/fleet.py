@@ -9,59 +9,59 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from admin_harness import Answer, Office, Rollouts
+from admin_harness import AdminHarness, AdminResponse, Rollouts
 from store_servers import SERVERS, Server
 
 from e2e.harness import free_ports
 from lb.admin.middleware import wall_time
 from lb.admin.server import AdminServer, ProbeServer
-from lb.cluster.member import Group
-from lb.cluster.operations import GroupOperations
-from lb.cluster.transport.peers import Claim
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.member import ClusterMember
+from lb.cluster.operations import ClusterOperations
+from lb.cluster.transport.peers import PeerIdentity
+from lb.config.schema import Cluster as GroupConfig
 
 SECRET = "a-secret-of-the-tests-0123456789"
 PATIENCE = 60.0
 
 
-class Desk(Office):
-    """An `Office` backed by a real cluster member's registry."""
+class Desk(AdminHarness):
+    """An `AdminHarness` backed by a real cluster member's registry."""
 
     def __init__(self, folder: Path, name: str, config: GroupConfig, sock: socket.socket) -> None:
         folder.mkdir(exist_ok=True)
         (folder / "admin.sock").unlink(missing_ok=True)
         super().__init__(folder, unix=True)  # Copying the registry needs a trusted caller.
         self.instance.name = name
-        self._folder = folder
+        self._directory = folder
         self.config = config
         self.patient = False
         self._group_sock = sock
 
     async def _open(self) -> None:
-        group = Group(self._folder, self.instance.name, lambda: self.config, wall_time)
+        group = ClusterMember(self._directory, self.instance.name, lambda: self.config, wall_time)
         self.group = group
         await group.open()
-        operations = GroupOperations(group)
+        operations = ClusterOperations(group)
 
-        async def standing(_: Claim, __: Mapping[str, Any]) -> dict[str, Any]:
-            return operations.news()
+        async def standing(_: PeerIdentity, __: Mapping[str, Any]) -> dict[str, Any]:
+            return operations.status_report()
 
         self.instance.store = group
-        self.instance.group = operations  # type: ignore[assignment]  # The fake's place.
+        self.instance.cluster = operations  # type: ignore[assignment]  # The fake's place.
         self.instance.rollouts = Rollouts(group)  # type: ignore[arg-type]  # It only proposes.
         self.admin = AdminServer(self.instance)
         self._probe = ProbeServer(self.instance, self.admin.alarms)
-        group.subscribe_applied(self.admin.events.take)
+        group.subscribe_applied(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
-        await group.serve(self._group_sock, {**operations.methods(), "standing": standing})
+        await group.serve(self._group_sock, {**operations.rpc_handlers(), "standing": standing})
 
     async def _close(self) -> None:
         await super()._close()
         await self.group.close()
 
-    def ask(self, *words: Any, **more: Any) -> Answer:
-        """Send a request like `Office`. If patient, retry while there is no quorum."""
+    def ask(self, *words: Any, **more: Any) -> AdminResponse:
+        """Send a request like `AdminHarness`. If patient, retry while there is no quorum."""
         deadline = time.monotonic() + PATIENCE
         while True:
             answer = super().ask(*words, **more)
@@ -69,12 +69,12 @@ class Desk(Office):
                 return answer
             time.sleep(0.02)
 
-    def go_by(self, store: str | None) -> None:
+    def use_store(self, store: str | None) -> None:
         """Apply a config with this store, or with none, as a reload would."""
 
         async def adopt() -> None:
             self.config = self.config.model_copy(update={"store": store})
-            self.group.adopt()
+            self.group.apply_config()
 
         self.run(adopt())
 
@@ -88,14 +88,14 @@ class Desk(Office):
             names = {each.name for each in group.registry.members.values()}
             return self.instance.name in names
 
-        assert await self.group.until(here, PATIENCE), GroupOperations(self.group).standing()
+        assert await self.group.wait_until(here, PATIENCE), ClusterOperations(self.group).status()
 
 
 class Fleet:
     """Instances by name. A stopped instance keeps its address and data."""
 
     def __init__(self, folder: Path, server: Server | None, names: str) -> None:
-        self.folder = folder
+        self.directory = folder
         self.desks: dict[str, Desk] = {}
         self._server = server
         self._ports = dict(zip("abc", free_ports(3), strict=True))
@@ -122,7 +122,7 @@ class Fleet:
         sock.listen()
         listen = f"127.0.0.1:{self._ports[name]}"
         config = GroupConfig(listen=listen, secret=(SECRET,), **self._where)
-        desk = self.desks[name] = Desk(self.folder / name, name, config, sock)
+        desk = self.desks[name] = Desk(self.directory / name, name, config, sock)
         desk.__enter__()
         if wait:
             self.wait(name)
@@ -153,5 +153,5 @@ def fleet(folder: Path, kind: str, names: str = "ab") -> Iterator[Fleet]:
         for name in names:
             made.wait(name)
         first = made[names[0]]
-        first.run(first.instance.take_file())
+        first.run(first.instance.apply_file())
         yield made

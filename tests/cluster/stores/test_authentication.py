@@ -20,9 +20,9 @@ from store_servers import Etcd, Redis, Server, ZooKeeper
 
 from cluster.stores.test_journals import read
 from lb.cluster.stores import zookeeper
-from lb.cluster.stores.factory import journal_of
+from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.schema import Group as GroupConfig
+from lb.config.schema import Cluster as GroupConfig
 from lb.config.store import StoreTls
 
 PASSWORD = "a-password-of-the-tests"
@@ -32,7 +32,7 @@ PASSWORD = "a-password-of-the-tests"
 class Certificates:
     """PEM files of a CA and the certificates that it signed."""
 
-    folder: Path
+    directory: Path
 
     def make(self) -> None:
         authority = trustme.CA()
@@ -49,7 +49,7 @@ class Certificates:
             Path(self.file(f"{name}-both.pem")).write_bytes(key + chain)
 
     def file(self, name: str) -> str:
-        return str(self.folder / name)
+        return str(self.directory / name)
 
     @property
     def of_client(self) -> StoreTls:
@@ -70,16 +70,16 @@ def secured(kind: str, by: Certificates) -> Server:
     cert, key, ca = by.file("server.pem"), by.file("server.key"), by.file("ca.pem")
     if kind == "etcd":
         files = ("--cert-file", cert, "--key-file", key, "--trusted-ca-file", ca)
-        return Etcd(by.folder, *files, "--client-cert-auth")
+        return Etcd(by.directory, *files, "--client-cert-auth")
     if kind == "redis":
         files = ("--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", ca)
-        redis = Redis(by.folder, *files, "--port", "0")
+        redis = Redis(by.directory, *files, "--port", "0")
         redis.more += ("--tls-port", str(redis.port))
         redis.more += ("--user", "default", "off")
         redis.more += ("--user", "lb", "on", f">{PASSWORD}", "~*", "&*", "+@all")
         return redis
     return ZooKeeper(
-        by.folder,
+        by.directory,
         "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory",
         f"ssl.keyStore.location={by.file('server-both.pem')}",
         f"ssl.trustStore.location={ca}",
@@ -93,7 +93,7 @@ async def journal_at(
     """Create an unopened journal."""
     url = server.url.replace("://", f"://{user}@") if user else server.url
     config = GroupConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
-    journal = journal_of(config)
+    journal = create_journal(config)
     try:
         yield journal
     finally:
@@ -116,7 +116,7 @@ async def test_client_and_server_verify_each_others_certificates(
             await journal.append("one", b"1")
             assert len(await read(journal, 0, 1)) == 1
         # kazoo retries until the timeout.
-        monkeypatch.setattr(zookeeper, "CALL_SECONDS_MAX", 2.0)
+        monkeypatch.setattr(zookeeper, "CALL_TIMEOUT_S", 2.0)
         for wrong in (StoreTls(), StoreTls(ca=ca)):
             async with journal_at(server, wrong, user, password) as stranger:
                 with pytest.raises(StoreError):

@@ -16,9 +16,9 @@ from store_servers import Etcd, Server
 
 from cluster.stores.test_journals import read
 from lb.cluster.stores.etcd import EtcdJournal
-from lb.cluster.stores.factory import journal_of
-from lb.cluster.stores.journal import Journal, StoreAway, StoreError, StoreFull
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.stores.factory import create_journal
+from lb.cluster.stores.journal import Journal, StoreError, StoreFull, StoreUnavailable
+from lb.config.schema import Cluster as GroupConfig
 
 PASSWORD = "a-password-of-the-tests"
 
@@ -36,7 +36,7 @@ async def journal_at(
 ) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = f"etcd://{user}{server.address}{also}"
-    journal = journal_of(GroupConfig(listen="127.0.0.1:1", store=url, **more))
+    journal = create_journal(GroupConfig(listen="127.0.0.1:1", store=url, **more))
     try:
         yield journal
     finally:
@@ -79,7 +79,7 @@ async def test_a_history_that_is_compacted_loses_nothing(etcd: Etcd) -> None:
         live = asyncio.ensure_future(read(journal, 0, 40))
         for number in range(39):
             await journal.append(f"n{number}", b"x")
-            newest = await journal.newest()
+            newest = await journal.last_position()
             await asyncio.to_thread(ask, etcd, "kv/compaction", revision=newest, physical=True)
         assert len(await live) == len(await read(journal, 0, 40)) == 40
 
@@ -104,18 +104,18 @@ async def test_idle_cluster_sends_few_requests_while_other_clients_write(
         other = b64encode(b"other").decode()
         for _ in range(5):
             await asyncio.to_thread(ask, etcd, "kv/put", key=other, value=other)
-        revision = await journal.newest() + 5
+        revision = await journal.last_position() + 5
         await asyncio.to_thread(ask, etcd, "kv/compaction", revision=revision, physical=True)
         reading = asyncio.ensure_future(read(journal, 0, 2))
         await watches.wait()
         for _ in range(500):
-            await journal.newest()
+            await journal.last_position()
         await journal.append("two", b"2")
         await reading
         assert len(begun) <= 2
 
 
-def make_room(server: Etcd) -> None:
+def free_space(server: Etcd) -> None:
     """Follow the hint in the error."""
     revision = ask(server, "kv/range", key=b64encode(b"x").decode())["header"]["revision"]
     ask(server, "kv/compaction", revision=revision, physical=True)
@@ -136,8 +136,8 @@ async def test_exceeded_quota_is_reported_until_space_is_freed(etcd: Etcd) -> No
         with pytest.raises(StoreFull, match="space exceeded") as caught:
             await fill(journal)
         assert "etcdctl alarm disarm" in caught.value.hint
-        await journal.trim(await journal.newest())  # Deleting is still allowed.
-        await asyncio.to_thread(make_room, etcd)
+        await journal.trim(await journal.last_position())  # Deleting is still allowed.
+        await asyncio.to_thread(free_space, etcd)
         await journal.append("more", b"1")
 
 
@@ -168,12 +168,12 @@ async def test_rejection_by_one_server_does_not_hide_an_unknown_outcome(last_wor
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         host, port = server.sockets[0].getsockname()
         url = f"etcd://{host}:{port},{host}:{port}"
-        journal = journal_of(GroupConfig(listen="127.0.0.1:1", store=url))
+        journal = create_journal(GroupConfig(listen="127.0.0.1:1", store=url))
         try:
             await journal.open()
-            with pytest.raises(StoreAway) as caught:
+            with pytest.raises(StoreUnavailable) as caught:
                 await journal.append("one", b"1")
-            assert caught.value.perhaps
+            assert caught.value.maybe_applied
             with pytest.raises(StoreFull):
                 await journal.append("two", b"2")
         finally:
@@ -184,17 +184,17 @@ async def test_snapshot_with_a_lost_response_counts_as_saved(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The retry on the next server finds the snapshot already replaced by the first attempt."""
-    ask_one = EtcdJournal._call_one
+    ask_one = EtcdJournal._call_current_server
     lost: list[str] = []
 
     async def lose_one(self: EtcdJournal, path: str, body: dict[str, Any]) -> dict[str, Any]:
         answer = await ask_one(self, path, body)
         if path == "kv/txn" and not lost:
             lost.append(path)
-            raise StoreAway("no answer")
+            raise StoreUnavailable("no answer")
         return answer
 
-    monkeypatch.setattr(EtcdJournal, "_call_one", lose_one)
+    monkeypatch.setattr(EtcdJournal, "_call_current_server", lose_one)
     async with journal_at(etcd, also=f",{etcd.address}") as journal:
         await journal.open()
         assert await journal.save(b"all", 7, 0)

@@ -68,7 +68,7 @@ def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
             assert desk.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
             assert "set cluster.store to a new path" in detail(desk)
         for desk in (a, b):
-            desk.go_by(f"{server.url}/two")
+            desk.use_store(f"{server.url}/two")
             until(lambda desk=desk: write(desk, 6) == 200, "writes resume with the existing data")  # type: ignore[misc]
 
 

@@ -11,9 +11,9 @@ import pytest
 from store_servers import SERVERS, Server
 
 from lb.cluster.stores import zookeeper
-from lb.cluster.stores.factory import journal_of
-from lb.cluster.stores.journal import EntriesGone, Journal, JournalEntry, StoreAway
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.stores.factory import create_journal
+from lb.cluster.stores.journal import EntriesCompacted, Journal, JournalEntry, StoreUnavailable
+from lb.config.schema import Cluster as GroupConfig
 
 PATIENCE = 60.0
 NUMBERS = count(1)
@@ -32,7 +32,7 @@ def server(
 async def journals(server: Server, many: int = 1) -> AsyncIterator[list[Journal]]:
     """Open the given number of journals for one new cluster."""
     config = GroupConfig(listen="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
-    made = [journal_of(config) for _ in range(many)]
+    made = [create_journal(config) for _ in range(many)]
     try:
         for journal in made:
             await journal.open()
@@ -56,7 +56,7 @@ async def read(journal: Journal, start: int, wanted: int) -> list[JournalEntry]:
 
 async def test_entries_have_one_order_for_all(server: Server) -> None:
     async with journals(server, 3) as (a, b, c):
-        assert await a.newest() == 0
+        assert await a.last_position() == 0
         live = asyncio.ensure_future(read(c, 0, 200))
         for number in range(100):
             await asyncio.gather(
@@ -67,7 +67,7 @@ async def test_entries_have_one_order_for_all(server: Server) -> None:
         assert [each.data for each in found if each.data[:1] == b"a"] == [
             b"a%d" % number for number in range(100)
         ]
-        assert await b.newest() == found[-1].position
+        assert await b.last_position() == found[-1].position
         assert await read(b, found[150].position, 50) == found[150:]
 
 
@@ -86,9 +86,9 @@ async def test_trimmed_or_missing_entries_are_reported_as_gone(server: Server) -
         found = await read(journal, 0, 300)
         await journal.trim(found[200].position)
         assert await read(journal, found[200].position, 100) == found[200:]
-        assert await journal.newest() == found[-1].position
+        assert await journal.last_position() == found[-1].position
         for start in (found[199].position, found[-1].position + 7):
-            with pytest.raises(EntriesGone):
+            with pytest.raises(EntriesCompacted):
                 await read(journal, start, 1)
         await journal.append("more", b"y")
         assert (await read(journal, found[-1].position, 2))[1].data == b"y"
@@ -116,20 +116,20 @@ async def test_lost_server_is_reported_and_reconnected(server: Server) -> None:
         live = asyncio.ensure_future(read(journal, 0, 2))
         await asyncio.to_thread(server.kill)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(zookeeper, "CALL_SECONDS_MAX", 0.5)  # It waits for a server.
-            with pytest.raises(StoreAway):
-                await journal.newest()
-            with pytest.raises(StoreAway):
+            patch.setattr(zookeeper, "CALL_TIMEOUT_S", 0.5)  # It waits for a server.
+            with pytest.raises(StoreUnavailable):
+                await journal.last_position()
+            with pytest.raises(StoreUnavailable):
                 await journal.append("two", b"2")
         await asyncio.to_thread(server.start)
         while True:
             try:
                 await journal.append("two", b"2")
                 break
-            except StoreAway:
+            except StoreUnavailable:
                 await asyncio.sleep(0)
         try:
             found = await live
-        except StoreAway:  # The reader is responsible for retrying.
+        except StoreUnavailable:  # The reader is responsible for retrying.
             found = await read(journal, 0, 2)
         assert [each.data for each in found][:2] == [b"1", b"2"]

@@ -11,8 +11,8 @@ from store_servers import Etcd, Redis
 from cluster.stores.fleet import Desk, fleet
 from e2e.harness import until
 from lb.cluster import divergence
-from lb.cluster.migration import target_of
-from lb.config.schema import Group as GroupConfig
+from lb.cluster.migration import destination_config
+from lb.config.schema import Cluster as GroupConfig
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"
@@ -42,7 +42,7 @@ def test_cluster_migrates_to_a_store_and_back(
                 lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more"
             )
             for desk in desks:
-                desk.go_by(None if place == "members" else place)
+                desk.use_store(None if place == "members" else place)
             for desk in desks:
                 until(lambda desk=desk: write(desk, weight).status == 200, "writes resume")  # type: ignore[misc]  # noqa: B023
                 shown = desk.get(f"{APP}?consistent=true")
@@ -61,20 +61,20 @@ def members(desk: Desk) -> Any:
 
 def compare_states(desk: Desk) -> dict[int, str]:
     """Hash the current registry, compare it with the other members', and return all hashes."""
-    others = desk.group.others
-    desk.run(others.ask())
+    others = desk.group.monitor
+    desk.run(others.poll_members())
     for _ in range(2):  # A registry is hashed when two rounds in a row find it unchanged.
-        desk.run(others.compare_states())
-    assert desk.group.trouble is None
-    assert not others.dispute
-    return dict(others.divergence.to_plain())
+        desk.run(others.halt_if_diverged())
+    assert desk.group.halted is None
+    assert not others.mismatch
+    return dict(others.divergence.export_hashes())
 
 
 def test_hashes_of_the_previous_log_do_not_halt_a_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Indexes restart in the new log, and one voter alone outvotes a learner that just joined."""
-    monkeypatch.setattr(divergence, "HASH_COSTS", 0.0)
+    monkeypatch.setattr(divergence, "HASH_COST_FACTOR", 0.0)
     with fleet(tmp_path, "etcd") as group:
         a, b = group["a"], group["b"]
         a.patient = b.patient = True
@@ -88,7 +88,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
         for desk in (a, b):
             settings = {"members": addresses, "voter": desk is a}
             desk.config = desk.config.model_copy(update=settings)
-            desk.go_by(None)
+            desk.use_store(None)
         for desk in (a, b):
             until(lambda desk=desk: write(desk, 1).status == 200, "the new log")  # type: ignore[misc]
 
@@ -128,7 +128,7 @@ def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) 
             assert b.ask("POST", "/v1/store/migrate", undone).status == 200
             assert write(a, weight).status == 200
         assert a.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
-        b.go_by(server.url)
+        b.use_store(server.url)
         b.patient = True
         until(lambda: write(b, 6).status == 200, "one has gone over")
         refused = a.ask("POST", "/v1/store/migrate", undone)
@@ -181,7 +181,7 @@ def test_configured_password_is_sent_only_to_the_configured_store(
 ) -> None:
     store = "etcd://lb@10.0.0.9,10.0.0.10"
     config = GroupConfig(listen="127.0.0.1:1", store=store, store_password="ours")
-    assert target_of(config, url, given).store_password == sent
+    assert destination_config(config, url, given).store_password == sent
 
 
 @pytest.mark.parametrize("name", ["store", "store_password", "store_tls"])

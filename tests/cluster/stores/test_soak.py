@@ -27,7 +27,7 @@ from lb.registry import Registry, state_hash
 
 SECONDS = float(os.environ.get("STORE_SECONDS", "60"))
 BACKENDS = 200
-WRITERS = 2 * journal_replica.FEW_ITEMS  # On each instance, so that they share entries.
+WRITERS = 2 * journal_replica.DIRECT_ITEMS_MAX  # On each instance, so that they share entries.
 
 
 class Writer:
@@ -93,10 +93,10 @@ def test_no_acknowledged_write_is_lost(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 500)
-    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 4.5)
-    monkeypatch.setattr(journal_replica, "ALONE_SECONDS", 0.5)
+    monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 4.5)
+    monkeypatch.setattr(journal_replica, "DIRECT_APPEND_S", 0.5)
     for module in (etcd, redis, zookeeper):
-        monkeypatch.setattr(module, "CALL_SECONDS_MAX", 2.0)
+        monkeypatch.setattr(module, "CALL_TIMEOUT_S", 2.0)
     rng = random.Random(7)
     with fleet(tmp_path, kind, "abc") as group:
         desks = [*group.desks.values()] * WRITERS

@@ -16,8 +16,8 @@ from store_servers import ZooKeeper
 from cluster.stores.test_journals import journals, read
 from e2e.harness import until
 from lb.cluster.stores import zookeeper
-from lb.cluster.stores.journal import StoreAway
-from lb.config.store import store_place
+from lb.cluster.stores.journal import StoreUnavailable
+from lb.config.store import parse_store_url
 
 MANY = 400  # More requests than kazoo queues before it blocks.
 
@@ -32,14 +32,14 @@ async def test_entries_stay_ordered_when_sequence_numbers_restart(
         async with journals(server, 2) as (a, b):
             for number in range(20):
                 await a.append(f"a{number}", b"%d" % number)
-            first = await a.newest()
+            first = await a.last_position()
             assert await b.save(b"state", first, 0)
-            assert await a.newest() == first
+            assert await a.last_position() == first
             for number in range(20, 30):
                 await a.append(f"a{number}", b"%d" % number)
             found = await read(b, first, 11)
             assert [each.data for each in found] == [b"%d" % number for number in range(19, 30)]
-            assert await b.newest() == found[-1].position > first + 10
+            assert await b.last_position() == found[-1].position > first + 10
             await b.trim(found[5].position)
             assert await read(a, found[5].position, 6) == found[5:]
 
@@ -47,14 +47,14 @@ async def test_entries_stay_ordered_when_sequence_numbers_restart(
 def test_transaction_reports_its_real_error() -> None:
     """Regression: a permission error was reported as `RolledBackError`."""
     results = [zk.RolledBackError(), zk.NoAuthError(), zk.RuntimeInconsistency()]
-    assert zookeeper._cause(results) is results[1]
-    assert zookeeper._cause(results[:1]) is results[0]
+    assert zookeeper._transaction_error(results) is results[1]
+    assert zookeeper._transaction_error(results[:1]) is results[0]
 
 
 async def test_long_wait_for_an_entry_leaves_one_watch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(zookeeper, "WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(zookeeper, "WATCH_TIMEOUT_S", 0.0)
     server = ZooKeeper(tmp_path)
 
     with server.running():
@@ -63,7 +63,7 @@ async def test_long_wait_for_an_entry_leaves_one_watch(
             await journal.append("one", b"1")
             reading = asyncio.ensure_future(read(journal, 0, 2))
             for _ in range(100):
-                await journal.newest()
+                await journal.last_position()
             assert sum(map(len, journal._client._data_watchers.values())) <= 1
             await journal.append("two", b"2")
             assert len(await reading) == 2
@@ -78,12 +78,12 @@ async def test_long_server_outage_blocks_nothing(
             await journal.append("one", b"1")
             server.kill()
             with monkeypatch.context() as impatient:
-                impatient.setattr(zookeeper, "CALL_SECONDS_MAX", 0.0)
+                impatient.setattr(zookeeper, "CALL_TIMEOUT_S", 0.0)
                 for _ in range(MANY):
-                    with pytest.raises(StoreAway):
-                        await journal.newest()
+                    with pytest.raises(StoreUnavailable):
+                        await journal.last_position()
             await asyncio.to_thread(server.start)
-            assert await journal.newest() == 1
+            assert await journal.last_position() == 1
 
 
 async def test_client_reconnects_after_name_lookups_fail(
@@ -110,12 +110,12 @@ async def test_client_reconnects_after_name_lookups_fail(
 async def test_close_does_not_wait_for_an_unresponsive_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(zookeeper, "CALL_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(zookeeper, "CALL_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as mute:
-        place = store_place(f"zookeeper://127.0.0.1:{mute.getsockname()[1]}")
+        place = parse_store_url(f"zookeeper://127.0.0.1:{mute.getsockname()[1]}")
         journal = zookeeper.ZooKeeperJournal(place, "", None)
-        with pytest.raises(StoreAway):
+        with pytest.raises(StoreUnavailable):
             await journal.open()
         began = monotonic()
         await journal.close()
-        assert monotonic() - began < zookeeper.SESSION_SECONDS / 2
+        assert monotonic() - began < zookeeper.SESSION_TIMEOUT_S / 2

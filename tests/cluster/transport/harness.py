@@ -14,10 +14,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from lb.cluster.transport.frames import FrameKind, FrameReader, frame_of
-from lb.cluster.transport.handshake import Claim, Dialer, Mode, Ourselves, Purpose
-from lb.cluster.transport.peers import PROTOCOL, CallRefused, Method, Peers, Plain, Security
-from lb.cluster.transport.security import fingerprint_of
+from lb.cluster.transport.frames import FrameKind, FrameReader, encode_frame
+from lb.cluster.transport.handshake import (
+    AuthMode,
+    ClientHandshake,
+    ConnectionPurpose,
+    HandshakeParams,
+    PeerIdentity,
+)
+from lb.cluster.transport.peers import (
+    PROTOCOL,
+    CallRefused,
+    PeerCredentials,
+    PeerTransport,
+    Plain,
+    RpcHandler,
+)
+from lb.cluster.transport.security import cert_fingerprint
 from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
@@ -43,17 +56,17 @@ async def until(condition: Callable[[], object], seconds: float = PATIENCE) -> N
         await asyncio.sleep(0.002)
 
 
-def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> Claim:
+def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> PeerIdentity:
     said: dict[str, Any] = {"version": "1.0", "build": "b1", "protocol": PROTOCOL, "level": 1}
     address = other.pop("address", "127.0.0.1:1")
-    return Claim(group if member else "", member, name, address, **{**said, **other})
+    return PeerIdentity(group if member else "", member, name, address, **{**said, **other})
 
 
 def message(frm: int, to: int, number: int = 0) -> bytes:
     return encode(Message(MessageType.HEARTBEAT, frm, to, term=1, commit=number))
 
 
-def listening(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
+def listening_socket(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind((host, port))
@@ -70,13 +83,13 @@ def address_of(sock: socket.socket) -> str:
 class Instance:
     """One instance's transport and what it received."""
 
-    claim: Claim
-    security: Security
-    peers: Peers = field(init=False)
+    claim: PeerIdentity
+    security: PeerCredentials
+    peers: PeerTransport = field(init=False)
     heard: list[tuple[int, bytes]] = field(default_factory=list)
     gone: list[int] = field(default_factory=list)  # Members whose addresses had no listener.
     turned_down: str = ""  # The reason for rejecting all peers.
-    methods: dict[str, Method] = field(default_factory=dict)
+    methods: dict[str, RpcHandler] = field(default_factory=dict)
     on_heard: Callable[[int, bytes], None] | None = None
 
     @property
@@ -92,19 +105,19 @@ class Instance:
         return self.claim.address
 
     async def start(self) -> None:
-        async def who(claim: Claim, params: Plain) -> Plain:
+        async def who(claim: PeerIdentity, params: Plain) -> Plain:
             return {"name": self.name, "asked_by": claim.name, **params}
 
-        async def no(claim: Claim, params: Plain) -> Plain:
+        async def no(claim: PeerIdentity, params: Plain) -> Plain:
             raise CallRefused("never", "it does not", "ask another")
 
-        sock = listening()
+        sock = listening_socket()
         self.claim = claim_of(
-            self.name, self.id, self.claim.group, address=address_of(sock),
+            self.name, self.id, self.claim.cluster, address=address_of(sock),
             protocol=self.claim.protocol,
         )  # fmt: skip
         self.methods = {"who": who, "join": no, "standing": who, **self.methods}
-        self.peers = Peers(
+        self.peers = PeerTransport(
             lambda: self.claim,
             self.security,
             self._hear,
@@ -120,10 +133,12 @@ class Instance:
         if self.on_heard is not None:
             self.on_heard(frm, data)
 
-    def meet(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
+    def connect_to(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
         """Connect to other instances; `by` overrides addresses by name."""
         by = by or {}
-        self.peers.meet({each.id: (each.name, by.get(each.name, each.address)) for each in others})
+        self.peers.set_members(
+            {each.id: (each.name, by.get(each.name, each.address)) for each in others}
+        )
 
     def reaches(self, *others: Instance) -> bool:
         return set(self.peers.connected) >= {each.id for each in others}
@@ -153,7 +168,7 @@ def open_sockets() -> set[str]:
     return {name for name in found if name.startswith("socket:")}
 
 
-def some(count: int, security: Callable[[], Security]) -> list[Instance]:
+def make_instances(count: int, security: Callable[[], PeerCredentials]) -> list[Instance]:
     """Return instances of one cluster, named a, b, c, ... with IDs 1, 2, 3, ..."""
     return [
         Instance(claim_of(name, number), security())
@@ -161,19 +176,19 @@ def some(count: int, security: Callable[[], Security]) -> list[Instance]:
     ]
 
 
-def with_secret() -> Security:
-    return Security.secret((SECRET,))
+def with_secret() -> PeerCredentials:
+    return PeerCredentials.secret((SECRET,))
 
 
-def anybody() -> ssl.SSLContext:
+def unverified_context() -> ssl.SSLContext:
     """Return a TLS context that accepts any certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 
-class Stranger:
-    """A raw client that sends arbitrary bytes, in plaintext or over TLS after `secured`."""
+class RawClient:
+    """A raw client that sends arbitrary bytes, in plaintext or over TLS after `start_tls`."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -191,11 +206,11 @@ class Stranger:
         await asyncio.get_running_loop().sock_connect(sock, (host, int(port)))
         return cls(sock)
 
-    async def secured(
+    async def start_tls(
         self, context: ssl.SSLContext | None = None, *, answers: bool = False
     ) -> Self:
         """Start TLS with any peer. Raises ssl.SSLError if the peer does not use TLS."""
-        made = context or anybody()
+        made = context or unverified_context()
         self.tls = made.wrap_bio(self._in, self._out, server_side=answers)
         await self._through(self.tls.do_handshake)
         return self
@@ -204,7 +219,7 @@ class Stranger:
     def certificate(self) -> bytes:
         """The fingerprint of the peer's certificate."""
         assert self.tls is not None
-        return fingerprint_of(self.tls.getpeercert(binary_form=True) or b"")
+        return cert_fingerprint(self.tls.getpeercert(binary_form=True) or b"")
 
     async def _through(self, step: Callable[[], Result]) -> Result:
         while True:
@@ -227,20 +242,20 @@ class Stranger:
         except ConnectionResetError:
             return b""
 
-    async def say(self, data: bytes) -> None:
+    async def write_bytes(self, data: bytes) -> None:
         tls = self.tls
         if tls is None:
             await self._loop.sock_sendall(self.sock, data)
         elif data:
             await self._through(lambda: tls.write(data))
 
-    def sealed(self, data: bytes) -> bytes:
+    def encrypt(self, data: bytes) -> bytes:
         """Return the data as TLS records for this connection, without sending it."""
         assert self.tls is not None
         self.tls.write(data)
         return self._out.read()
 
-    async def hear(self, seconds: float = PATIENCE) -> bytes:
+    async def receive(self, seconds: float = PATIENCE) -> bytes:
         """Return the next bytes, which are empty once the peer has closed."""
         tls = self.tls
         async with asyncio.timeout(seconds):
@@ -254,61 +269,61 @@ class Stranger:
         self.got += data
         return data
 
-    async def is_left(self, seconds: float = PATIENCE) -> None:
+    async def wait_closed(self, seconds: float = PATIENCE) -> None:
         """Wait until the peer closes the connection."""
-        while await self.hear(seconds):
+        while await self.receive(seconds):
             pass
         self.sock.close()
 
 
-class Member(Stranger):
+class Member(RawClient):
     """A raw client that can complete the handshake; the test controls what follows."""
 
     reader: FrameReader
-    dialer: Dialer
+    dialer: ClientHandshake
 
     async def prepare(
-        self, claim: Claim, secret: bytes = SECRET, mode: Mode = Mode.SECRET
+        self, claim: PeerIdentity, secret: bytes = SECRET, mode: AuthMode = AuthMode.SECRET
     ) -> Member:
         """Start TLS and choose the identity to claim."""
         nonce, boot = os.urandom(32), os.urandom(8)
-        self.dialer = Dialer(Ourselves(claim, mode, (secret,), boot, nonce))
+        self.dialer = ClientHandshake(HandshakeParams(claim, mode, (secret,), boot, nonce))
         self.reader = FrameReader()
-        return await self.secured()
+        return await self.start_tls()
 
     async def frames(self) -> list[tuple[int, bytes]]:
-        data = await self.hear()
+        data = await self.receive()
         assert data, "it closed"
         return list(self.reader.feed(data))
 
-    def hello(self, purpose: Purpose = Purpose.LINK) -> bytes:
-        return frame_of(FrameKind.HELLO, self.dialer.hello(purpose, self.certificate))
+    def hello(self, purpose: ConnectionPurpose = ConnectionPurpose.LINK) -> bytes:
+        return encode_frame(FrameKind.HELLO, self.dialer.build_hello(purpose, self.certificate))
 
-    async def shake_hands(self, purpose: Purpose = Purpose.LINK) -> None:
+    async def handshake(self, purpose: ConnectionPurpose = ConnectionPurpose.LINK) -> None:
         """Complete the handshake."""
-        await self.say(self.hello(purpose))
+        await self.write_bytes(self.hello(purpose))
         ((kind, body),) = await self.frames()
         assert kind == FrameKind.WELCOME, body
-        await self.say(frame_of(FrameKind.PROOF, self.dialer.welcomed(body)))
+        await self.write_bytes(encode_frame(FrameKind.PROOF, self.dialer.handle_welcome(body)))
         while kind != FrameKind.READY:
             for kind, body in await self.frames():
                 if kind == FrameKind.PROOF:
-                    self.dialer.proved(body)
-                    self.reader.open_up()
-                    await self.say(frame_of(FrameKind.READY, b""))
+                    self.dialer.verify_proof(body)
+                    self.reader.raise_body_limit()
+                    await self.write_bytes(encode_frame(FrameKind.READY, b""))
                 else:
                     assert kind == FrameKind.READY, body
 
     async def send(self, data: bytes) -> None:
-        await self.say(frame_of(FrameKind.RAFT, data))
+        await self.write_bytes(encode_frame(FrameKind.RAFT, data))
 
 
-class Wire:
+class TcpProxy:
     """A TCP proxy that can forward, modify, hold and record traffic."""
 
     def __init__(self, target: str) -> None:
         self.target = target
-        self.sock = listening()
+        self.sock = listening_socket()
         self.address = address_of(self.sock)
         self.dialled: list[bytearray] = []  # The bytes sent by each dialer.
         self.answered: list[bytearray] = []
@@ -328,7 +343,7 @@ class Wire:
         for way in self._flowing.values():
             way.set()
 
-    async def __aenter__(self) -> Wire:
+    async def __aenter__(self) -> TcpProxy:
         self.sock.setblocking(False)
         self._start(self._accept())
         return self
@@ -378,25 +393,25 @@ class Wire:
             await loop.sock_sendall(sink, self.change(there, data))
 
 
-class Middle(Wire):
+class MitmProxy(TcpProxy):
     """A man in the middle that terminates TLS with its own certificate and reads the traffic."""
 
     async def _carry(self, near: socket.socket) -> None:
-        own = Security.secret((b"not theirs",)).contexts.server
+        own = PeerCredentials.secret((b"not theirs",)).contexts.server
         for log in (self.dialled, self.answered):
             log.append(bytearray())
         with near, socket.socket() as far, suppress(ssl.SSLError, OSError):
             far.setblocking(False)
             host, port = self.target.split(":")
             await asyncio.get_running_loop().sock_connect(far, (host, int(port)))
-            dialer = await Stranger(near).secured(own, answers=True)
-            answerer = await Stranger(far).secured()
+            dialer = await RawClient(near).start_tls(own, answers=True)
+            answerer = await RawClient(far).start_tls()
             there = self._relay(dialer, answerer, True, self.dialled[-1])
             back = self._relay(answerer, dialer, False, self.answered[-1])
             await asyncio.gather(there, back)
 
-    async def _relay(self, source: Stranger, sink: Stranger, there: bool, log: bytearray) -> None:
-        while data := await source.hear():
+    async def _relay(self, source: RawClient, sink: RawClient, there: bool, log: bytearray) -> None:
+        while data := await source.receive():
             log += data
-            await sink.say(self.change(there, data))
+            await sink.write_bytes(self.change(there, data))
         sink.sock.shutdown(socket.SHUT_RDWR)

@@ -10,37 +10,39 @@ from cluster.transport.harness import (
     Instance,
     claim_of,
     instances,
+    make_instances,
     message,
-    some,
     until,
     with_secret,
 )
 from lb.cluster.transport import peers
-from lb.cluster.transport.listener import LATELY, Copies
-from lb.cluster.transport.peers import Security
+from lb.cluster.transport.listener import DUPLICATE_REPORT_S, DuplicateMembers
+from lb.cluster.transport.peers import PeerCredentials
 
 
 @pytest.mark.parametrize("copy_comes_first", [False, True])
 async def test_copy_of_a_running_member_is_rejected_everywhere(
     copy_comes_first: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     copy = Instance(claim_of("a", 1), with_secret())
     async with instances(a, b, copy):
         if copy_comes_first:
-            copy.meet(b)
+            copy.connect_to(b)
             await until(lambda: copy.reaches(b))
-        b.meet(a)
-        a.meet(b)
+        b.connect_to(a)
+        a.connect_to(b)
         await until(lambda: a.reaches(b) and b.reaches(a))
-        copy.meet(b)
+        copy.connect_to(b)
         await until(lambda: 2 in copy.peers.refusals)
         await until(lambda: not copy.reaches(b))
         assert copy.peers.refusals[2].code == "second"
         assert "is a copy: empty the copied directory" in caplog.text
         assert "is a copy: empty the copied directory" in copy.peers.refusals[2].hint
-        assert "rejected a second process that claims to be a" in b.peers.copies.refused_lately()
-        assert a.peers.copies.refused_lately() == ""
+        assert (
+            "rejected a second process that claims to be a" in b.peers.duplicates.describe_recent()
+        )
+        assert a.peers.duplicates.describe_recent() == ""
         assert not copy.peers.send(2, message(1, 2))
         assert a.peers.send(2, message(1, 2, 7))
         await until(lambda: b.heard == [(1, message(1, 2, 7))])
@@ -48,21 +50,21 @@ async def test_copy_of_a_running_member_is_rejected_everywhere(
 
 def test_stopped_copy_is_no_longer_reported() -> None:
     now = [100.0]
-    copies = Copies(lambda: now[0])
+    copies = DuplicateMembers(lambda: now[0])
 
     assert copies.refuse("a").code == "second"
-    assert copies.refused_lately().startswith("rejected a second process that claims to be a: ")
-    now[0] += LATELY
-    assert copies.refused_lately() == ""
+    assert copies.describe_recent().startswith("rejected a second process that claims to be a: ")
+    now[0] += DUPLICATE_REPORT_S
+    assert copies.describe_recent() == ""
 
 
 async def test_moved_member_is_accepted_once_the_original_has_stopped() -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     moved = Instance(claim_of("a", 1), with_secret())
     async with instances(a, b, moved):
-        b.meet(a)
+        b.connect_to(a)
         await until(lambda: b.reaches(a))
-        moved.meet(b)
+        moved.connect_to(b)
         await until(lambda: 2 in moved.peers.refusals)
         await a.peers.close()
         await until(lambda: moved.reaches(b))
@@ -72,13 +74,13 @@ async def test_unknown_client_at_a_member_address_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Resetting a member's log throttle must not reset it for other clients on the same host."""
-    monkeypatch.setattr(peers, "STOOD", 0.3)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(peers, "STABLE_AFTER_S", 0.3)
+    a, b = make_instances(2, with_secret)
     stranger = Instance(claim_of("x", 9), another_secret())
     async with instances(a, b, stranger):
-        a.meet(b)
-        b.meet(a)
-        stranger.meet(a)
+        a.connect_to(b)
+        b.connect_to(a)
+        stranger.connect_to(a)
         await until(lambda: a.reaches(b) and "which claims to be x" in caplog.text)
         began = asyncio.get_running_loop().time()
         await until(lambda: asyncio.get_running_loop().time() > began + 2.0)
@@ -86,5 +88,5 @@ async def test_unknown_client_at_a_member_address_is_logged_once(
         assert len(told) == 1
 
 
-def another_secret() -> Security:
-    return Security.secret((b"not the same secret, by no means",))
+def another_secret() -> PeerCredentials:
+    return PeerCredentials.secret((b"not the same secret, by no means",))

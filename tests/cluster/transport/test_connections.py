@@ -18,37 +18,37 @@ from cluster.transport.harness import (
     PATIENCE,
     Instance,
     Member,
-    Stranger,
-    Wire,
+    RawClient,
+    TcpProxy,
     claim_of,
     instances,
+    make_instances,
     message,
-    some,
     until,
     with_secret,
 )
 from lb.cluster.transport import connection, listener, peers
-from lb.cluster.transport.handshake import Purpose
+from lb.cluster.transport.handshake import ConnectionPurpose
 from lb.cluster.transport.peers import (
     CallRefused,
-    Claim,
+    PeerCredentials,
+    PeerIdentity,
     PeerRefused,
-    Peers,
     PeerTimeout,
+    PeerTransport,
     PeerUnreachable,
     Plain,
-    Security,
 )
 
-SECURITIES = pytest.mark.parametrize("security", [Security.none, with_secret])
+SECURITIES = pytest.mark.parametrize("security", [PeerCredentials.none, with_secret])
 
 
 @SECURITIES
-async def test_three_members_reach_each_other(security: Callable[[], Security]) -> None:
-    a, b, c = all_of = some(3, security)
+async def test_three_members_reach_each_other(security: Callable[[], PeerCredentials]) -> None:
+    a, b, c = all_of = make_instances(3, security)
     async with instances(*all_of):
         for each in all_of:
-            each.meet(*[other for other in all_of if other is not each])
+            each.connect_to(*[other for other in all_of if other is not each])
         await until(lambda: all(each.reaches(*set_without(all_of, each)) for each in all_of))
         for number in range(200):
             assert a.peers.send(2, message(1, 2, number))
@@ -67,10 +67,12 @@ def set_without(all_of: list[Instance], one: Instance) -> list[Instance]:
 
 
 @SECURITIES
-async def test_large_messages_and_bursts_are_delivered(security: Callable[[], Security]) -> None:
-    a, b = some(2, security)
+async def test_large_messages_and_bursts_are_delivered(
+    security: Callable[[], PeerCredentials],
+) -> None:
+    a, b = make_instances(2, security)
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         sizes = [10, 1 << 20, 0, 4_000_000, 3]
         said = [message(1, 2, size) + b"x" * size for size in sizes]
@@ -82,9 +84,9 @@ async def test_large_messages_and_bursts_are_delivered(security: Callable[[], Se
 
 async def test_packets_are_small_enough_for_every_path() -> None:
     """A tunnel on the path may silently drop larger packets."""
-    [a] = some(1, with_secret)
+    [a] = make_instances(1, with_secret)
     async with instances(a):
-        stranger = await Stranger.to(a.address)
+        stranger = await RawClient.to(a.address)
         largest = stranger.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
         stranger.sock.close()
         assert 0 < largest <= listener.SEGMENT_BYTES
@@ -92,7 +94,7 @@ async def test_packets_are_small_enough_for_every_path() -> None:
 
 async def test_messages_sent_together_are_delivered_together() -> None:
     """The first is sent immediately, so it may arrive one loop iteration before the rest."""
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     turns: list[int] = []
     turn = 0
 
@@ -102,7 +104,7 @@ async def test_messages_sent_together_are_delivered_together() -> None:
         asyncio.get_running_loop().call_soon(next_turn)
 
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         b.on_heard = lambda frm, data: turns.append(turn)
         asyncio.get_running_loop().call_soon(next_turn)
@@ -115,17 +117,17 @@ async def test_messages_sent_together_are_delivered_together() -> None:
 
 async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None:
     """A returning member has no address for a leader that joined during its absence."""
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: b.reaches(a))
         assert b.peers.send(1, message(2, 1, 1))
         await until(lambda: len(a.heard) == 1)
-        b.meet(a)
-        await until(lambda: b.peers.connected[1].last_heard_at and links_of(b) == 2)
+        b.connect_to(a)
+        await until(lambda: b.peers.connected[1].last_contact and links_of(b) == 2)
         assert b.peers.send(1, message(2, 1, 2))
         await until(lambda: len(a.heard) == 2)
-        a.meet()
+        a.connect_to()
         await until(lambda: links_of(b) == 1)
 
         assert a.reaches(b)  # Over b's connection.
@@ -135,17 +137,17 @@ async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None
 
 def links_of(instance: Instance) -> int:
     """Return the number of connections in use, which has no public accessor."""
-    return sum(not each.is_closed() for each in instance.peers._all)
+    return sum(not each.is_closed() for each in instance.peers._connections)
 
 
 async def test_bug_in_dialling_is_logged_and_dialling_continues(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
         with monkeypatch.context() as patched:
             patched.setattr(a.peers, "_resolve", None)
-            a.meet(b)
+            a.connect_to(b)
             await until(
                 lambda: "connecting to cluster member b failed; this is a bug" in caplog.text
             )
@@ -153,9 +155,9 @@ async def test_bug_in_dialling_is_logged_and_dialling_continues(
 
 
 async def test_a_call_gets_a_reply_by_id_and_by_address() -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         for to in (2, b.address):
             said = await a.peers.call(to, "standing", {"x": [1, "ü"]}, PATIENCE)
@@ -179,7 +181,7 @@ async def test_a_call_gets_a_reply_by_id_and_by_address() -> None:
 
 
 async def test_non_member_may_call_only_two_methods() -> None:
-    (a,) = some(1, with_secret)
+    (a,) = make_instances(1, with_secret)
     fresh = Instance(claim_of("new"), with_secret())
     stray = Instance(claim_of("stray", 7, "beef" * 8), with_secret())
     async with instances(a, fresh, stray):
@@ -194,17 +196,17 @@ async def test_non_member_may_call_only_two_methods() -> None:
 
 
 async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     started, released = asyncio.Event(), asyncio.Event()
 
-    async def slow(claim: Claim, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
         started.set()
         await released.wait()
         return {}
 
     b.methods = {"slow": slow}
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
             await a.peers.call(2, "slow", {}, 0.05)
@@ -222,18 +224,18 @@ async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
 
 
 async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "RUNNING_MAX", 3)
+    monkeypatch.setattr(peers, "INBOUND_CALLS_MAX", 3)
     monkeypatch.setattr(connection, "CALLS_MAX", 5)
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     released = asyncio.Event()
 
-    async def slow(claim: Claim, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
         await released.wait()
         return {}
 
     b.methods = {"slow": slow}
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "12345"]
         await until(lambda: sum(call.done() for call in calls) == 2)
@@ -247,17 +249,17 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptureFixture) -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
 
-    async def broken(claim: Claim, params: Plain) -> Plain:
+    async def broken(claim: PeerIdentity, params: Plain) -> Plain:
         return {"x": params["missing"]}
 
-    async def foreseen(claim: Claim, params: Plain) -> Plain:
+    async def foreseen(claim: PeerIdentity, params: Plain) -> Plain:
         raise PeerTimeout("another did not answer")
 
     b.methods = {"broken": broken, "foreseen": foreseen}
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         for method, code in (("broken", "bug"), ("foreseen", "failed")):
             with pytest.raises(PeerRefused) as refused:
@@ -270,14 +272,14 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
 
 
 async def test_oversized_response_is_rejected() -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
 
-    async def large(claim: Claim, params: Plain) -> Plain:
+    async def large(claim: PeerIdentity, params: Plain) -> Plain:
         return {"x": "y" * params["size"]}
 
     b.methods = {"large": large}
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
         assert len((await a.peers.call(2, "large", {"size": 4 << 20}, PATIENCE))["x"]) == 4 << 20
         with pytest.raises(PeerRefused) as refused:
@@ -288,9 +290,9 @@ async def test_oversized_response_is_rejected() -> None:
 @pytest.mark.parametrize(("there", "back"), [(True, True), (True, False), (False, True)])
 async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool) -> None:
     """Traffic stops without an error, as with SIGSTOP or an unplugged cable."""
-    a, b = some(2, with_secret)
-    async with instances(a, b), Wire(b.address) as wire:
-        a.meet(b, by={"b": wire.address})
+    a, b = make_instances(2, with_secret)
+    async with instances(a, b), TcpProxy(b.address) as wire:
+        a.connect_to(b, by={"b": wire.address})
         await until(lambda: a.reaches(b) and b.reaches(a))
         started = time.monotonic()
         wire.hold(there=there, back=back)
@@ -304,82 +306,82 @@ async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool)
 
 
 async def test_local_pause_does_not_time_out_peers() -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
-        before = links_of(a), next(iter(a.peers._all))
+        before = links_of(a), next(iter(a.peers._connections))
         deadline = time.monotonic() + 2.5
         while time.monotonic() < deadline:
             pass  # Block the loop, as if the process were stopped.
-        seen = a.peers._looked_at
-        await until(lambda: a.peers._looked_at > seen + 1.0)
+        seen = a.peers._checked_at
+        await until(lambda: a.peers._checked_at > seen + 1.0)
 
-        assert (links_of(a), next(iter(a.peers._all))) == before
+        assert (links_of(a), next(iter(a.peers._connections))) == before
 
 
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its send queue is limited, and the connection is closed after a timeout."""
-    monkeypatch.setattr(peers, "STUCK_SECONDS", 0.5)
+    monkeypatch.setattr(peers, "WRITE_STALL_TIMEOUT_S", 0.5)
     monkeypatch.setattr(connection, "QUEUE_BYTES_MAX", 1 << 20)
-    (a,) = some(1, with_secret)
+    (a,) = make_instances(1, with_secret)
     async with instances(a):
         deaf = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-        await deaf.shake_hands()
+        await deaf.handshake()
         await until(lambda: 2 in a.peers.connected)
         body = message(1, 2) + b"x" * 100_000
         sent = 0
         while a.peers.send(2, body):
             sent += 1
             assert sent < 1000
-        (way,) = a.peers._all
-        assert (1 << 20) - len(body) - 100 <= way.waiting <= 1 << 20
+        (way,) = a.peers._connections
+        assert (1 << 20) - len(body) - 100 <= way.queued_bytes <= 1 << 20
         await until(lambda: 2 not in a.peers.connected)
         deaf.sock.close()
 
 
 async def test_returning_member_is_dialled_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
-    monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(peers, "RETRY_FIRST_S", 60.0)
+    monkeypatch.setattr(peers, "RETRY_MAX_S", 60.0)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
         place = b.address
         await b.peers.close()
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.peers._logged)  # The failed connection has been noticed.
         await b.start()
-        b.meet(a, by={})
-        a.peers.meet({2: ("b", b.address)})
+        b.connect_to(a, by={})
+        a.peers.set_members({2: ("b", b.address)})
         assert place != b.address
         await until(lambda: a.reaches(b) and b.reaches(a))
-        b.meet()
+        b.connect_to()
         await until(lambda: links_of(a) == 1)
 
 
 async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
-    monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(peers, "RETRY_FIRST_S", 60.0)
+    monkeypatch.setattr(peers, "RETRY_MAX_S", 60.0)
+    a, b = make_instances(2, with_secret)
     b.turned_down = "not yet"
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.peers.refusals)
         b.turned_down = ""
-        b.meet(a)
+        b.connect_to(a)
         await until(lambda: a.reaches(b) and not a.peers.refusals)
 
 
 async def test_each_outage_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        async with Wire(b.address) as wire:
-            a.meet(b, by={"b": wire.address})
+        async with TcpProxy(b.address) as wire:
+            a.connect_to(b, by={"b": wire.address})
             await until(lambda: a.reaches(b))
         await until(lambda: not a.reaches(b))
         dials = warned(caplog, "cannot reach b")
         await until(lambda: warned(caplog, "cannot reach b") > dials)
-        seen = a.peers._looked_at
-        await until(lambda: a.peers._looked_at > seen + 0.7)  # Several attempts.
+        seen = a.peers._checked_at
+        await until(lambda: a.peers._checked_at > seen + 0.7)  # Several attempts.
 
     assert warned(caplog, "cannot reach b") == 1
 
@@ -387,12 +389,12 @@ async def test_each_outage_is_logged_once(caplog: pytest.LogCaptureFixture) -> N
 async def test_log_throttle_expires(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers, "STOOD", 0.3)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(peers, "STABLE_AFTER_S", 0.3)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
         for outage in (1, 2):
-            async with Wire(b.address) as wire:
-                a.meet(b, by={"b": wire.address})
+            async with TcpProxy(b.address) as wire:
+                a.connect_to(b, by={"b": wire.address})
                 await until(lambda: a.reaches(b))
                 await until(lambda: not a.peers._logged)
             await until(lambda n=outage: warned(caplog, "cannot reach b") == n)  # type: ignore[misc]
@@ -407,15 +409,15 @@ def warned(caplog: pytest.LogCaptureFixture, text: str) -> int:
 
 
 async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
-    a, b, c = some(3, with_secret)
+    a, b, c = make_instances(3, with_secret)
     async with instances(a, b, c):
-        a.meet(b, c)
-        b.meet(a)
+        a.connect_to(b, c)
+        b.connect_to(a)
         await until(lambda: a.reaches(b, c) and b.reaches(a))
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: not a.reaches(c) and not c.reaches(a))
         a.turned_down = "b was removed from the group"
-        a.meet()
+        a.connect_to()
         await until(lambda: b.peers.refusals and not b.reaches(a))
         refusal = b.peers.refusals[1]
         assert (refusal.code, refusal.message) == ("not-admitted", "b was removed from the group")
@@ -423,38 +425,38 @@ async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
 
 async def test_joining_member_reconnects_with_its_new_identity() -> None:
     """A connection's identity is fixed, so a new ID needs a new connection."""
-    (a,) = some(1, with_secret)
+    (a,) = make_instances(1, with_secret)
     new = Instance(claim_of("new"), with_secret())
     async with instances(a, new):
-        a.peers.meet({5: ("new", new.address)})
+        a.peers.set_members({5: ("new", new.address)})
         await until(lambda: a.peers._links[5].task)
-        new.claim = replace(new.claim, group=GROUP, member=5)
+        new.claim = replace(new.claim, cluster=GROUP, member=5)
         await until(lambda: 5 in a.peers.connected)
         assert a.peers.send(5, message(1, 5))
         await until(lambda: new.heard)
         new.claim = replace(new.claim, member=6)
         await until(lambda: 5 not in a.peers.connected)
-        a.peers.meet({6: ("new", new.address)})
+        a.peers.set_members({6: ("new", new.address)})
         await until(lambda: 6 in a.peers.connected)
 
 
 async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     # The older connection must not be detected by the idle timeout.
-    monkeypatch.setattr(peers, "SILENCE", 2 * PATIENCE)
-    (a,) = some(1, with_secret)
+    monkeypatch.setattr(peers, "IDLE_TIMEOUT_S", 2 * PATIENCE)
+    (a,) = make_instances(1, with_secret)
     async with instances(a):
         first = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-        await first.shake_hands()
+        await first.handshake()
         await first.send(message(2, 1, 1))
         await until(lambda: len(a.heard) == 1)
         second = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-        await second.shake_hands()
+        await second.handshake()
         await second.send(message(2, 1, 2))
         await until(lambda: len(a.heard) == 2 and links_of(a) == 1)
-        await first.is_left()
+        await first.wait_closed()
         assert list(a.peers.connected) == [2]
         third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-        await third.shake_hands(Purpose.CALLS)  # A connection for calls only.
+        await third.handshake(ConnectionPurpose.CALLS)  # A connection for calls only.
         await second.send(message(2, 1, 3))
         await until(lambda: len(a.heard) == 3)
         for each in (second, third):
@@ -463,16 +465,16 @@ async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch
 
 async def test_close_during_activity_leaks_nothing() -> None:
     """The fixture counts descriptors and tasks afterwards."""
-    a, b, c = some(3, with_secret)
+    a, b, c = make_instances(3, with_secret)
 
-    async def slow(claim: Claim, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
         await asyncio.Event().wait()
         return {}
 
     b.methods = {"slow": slow}
-    async with instances(a, b, c), Wire(c.address) as wire:
+    async with instances(a, b, c), TcpProxy(c.address) as wire:
         wire.hold()
-        a.meet(b, c, by={"c": wire.address})
+        a.connect_to(b, c, by={"c": wire.address})
         await until(lambda: a.reaches(b) and wire.dialled)
         calls: list[Any] = [
             asyncio.ensure_future(a.peers.call(to, "slow", {}, 60.0))
@@ -495,16 +497,16 @@ def test_call_refused_is_for_methods_and_peer_refused_for_callers() -> None:
 async def test_a_member_is_down_if_none_of_its_addresses_listens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def resolve(_: Peers, address: str) -> list[tuple[str, int]]:
+    async def resolve(_: PeerTransport, address: str) -> list[tuple[str, int]]:
         port = int(address.rpartition(":")[2])
         return [("127.0.0.2", port), ("127.0.0.1", port)]
 
-    monkeypatch.setattr(Peers, "_resolve", resolve)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(PeerTransport, "_resolve", resolve)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        a.meet(b, by={"b": "b:1"})
+        a.connect_to(b, by={"b": "b:1"})
         await until(lambda: 2 in a.gone)
-        a.meet(b)
+        a.connect_to(b)
         a.gone.clear()
         await until(lambda: a.reaches(b))
         assert not a.gone

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from lb.cluster.transport.frames import (
     BODY_BYTES_MAX,
-    GREETING_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     BadFrameError,
     FrameReader,
-    frame_of,
+    encode_frame,
 )
 
 SAID = [(16, b"first"), (17, b""), (16, b"x" * 300), (19, b"last")]
@@ -23,13 +23,13 @@ Frames = list[tuple[int, bytes]]
 
 
 def stream_of(said: Frames) -> bytes:
-    return b"".join(frame_of(kind, body) for kind, body in said)
+    return b"".join(encode_frame(kind, body) for kind, body in said)
 
 
 def read(*pieces: bytes) -> tuple[Frames, str]:
     """Return the frames decoded from some chunks, and the reason that decoding stopped."""
     made = FrameReader()
-    made.open_up()
+    made.raise_body_limit()
     got: Frames = []
     try:
         for piece in pieces:
@@ -41,7 +41,7 @@ def read(*pieces: bytes) -> tuple[Frames, str]:
 
 def test_frame_bytes_match_the_protocol_reference() -> None:
     """These bytes are specified in docs/reference/peer-protocol.md."""
-    assert frame_of(17, b"hi") == b"\x03\0\0\0\x11hi"
+    assert encode_frame(17, b"hi") == b"\x03\0\0\0\x11hi"
 
 
 def test_frames_survive_any_split_of_the_stream() -> None:
@@ -87,19 +87,19 @@ def test_length_is_validated_before_the_payload_arrives(length: int, fits: bool)
 
 def test_before_the_handshake_frames_are_small() -> None:
     def feed(size: int) -> Frames:
-        return list(FrameReader().feed(frame_of(1, b"x" * size)))
+        return list(FrameReader().feed(encode_frame(1, b"x" * size)))
 
-    assert feed(GREETING_BYTES_MAX)
+    assert feed(HANDSHAKE_BYTES_MAX)
     with pytest.raises(BadFrameError):
-        feed(GREETING_BYTES_MAX + 1)
+        feed(HANDSHAKE_BYTES_MAX + 1)
 
 
 def test_larger_limit_applies_from_the_next_frame_within_one_read() -> None:
-    made, large = FrameReader(), (16, b"x" * (GREETING_BYTES_MAX + 1))
+    made, large = FrameReader(), (16, b"x" * (HANDSHAKE_BYTES_MAX + 1))
     stream = made.feed(stream_of([(3, b"proof"), large]))
 
     assert next(stream) == (3, b"proof")
-    made.open_up()
+    made.raise_body_limit()
     assert list(stream) == [large]
 
 

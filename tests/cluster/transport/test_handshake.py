@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 
 from cluster.transport.harness import GROUP, claim_of
 from lb.cluster.transport.handshake import (
-    Answerer,
-    Claim,
-    Dialer,
+    AuthMode,
+    ClientHandshake,
+    ConnectionPurpose,
     Greeting,
-    Mode,
-    Ourselves,
-    Purpose,
+    HandshakeParams,
+    PeerIdentity,
     Refusal,
-    read_refusal,
+    ServerHandshake,
+    decode_refusal,
 )
 
 SHOWN = b"f" * 32  # The fingerprint of the accepting side's certificate.
@@ -29,15 +29,19 @@ NEW, OLD, OTHER = b"the new secret", b"the old secret", b"another group's"
 A, B = claim_of("a", 1), claim_of("b", 2)
 
 
-def side(claim: Claim, *secrets: bytes, mode: Mode = Mode.SECRET, draw: int = 0) -> Ourselves:
+def side(
+    claim: PeerIdentity, *secrets: bytes, mode: AuthMode = AuthMode.SECRET, draw: int = 0
+) -> HandshakeParams:
     """Return one side's parameters; `draw` replaces its random values."""
     drawn = claim.name.encode()[0] + draw
-    return Ourselves(claim, mode, secrets or (b"",), bytes([drawn]) * 8, bytes([drawn]) * 32)
+    return HandshakeParams(claim, mode, secrets or (b"",), bytes([drawn]) * 8, bytes([drawn]) * 32)
 
 
-def shake(dialer: Dialer, answerer: Answerer) -> None:
-    proof = dialer.welcomed(answerer.greeted(dialer.hello(Purpose.LINK, SHOWN)))
-    dialer.proved(answerer.proved(proof))
+def shake(dialer: ClientHandshake, answerer: ServerHandshake) -> None:
+    proof = dialer.handle_welcome(
+        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
+    )
+    dialer.verify_proof(answerer.verify_proof(proof))
 
 
 def code_of(work: Any) -> str:
@@ -46,11 +50,11 @@ def code_of(work: Any) -> str:
     return refused.value.code
 
 
-@pytest.mark.parametrize("mode", Mode)
-def test_both_sides_learn_the_identity_of_the_other(mode: Mode) -> None:
-    secrets = (NEW,) if mode is Mode.SECRET else ()
-    dialer = Dialer(side(A, *secrets, mode=mode))
-    answerer = Answerer(side(B, *secrets, mode=mode), SHOWN)
+@pytest.mark.parametrize("mode", AuthMode)
+def test_both_sides_learn_the_identity_of_the_other(mode: AuthMode) -> None:
+    secrets = (NEW,) if mode is AuthMode.SECRET else ()
+    dialer = ClientHandshake(side(A, *secrets, mode=mode))
+    answerer = ServerHandshake(side(B, *secrets, mode=mode), SHOWN)
 
     shake(dialer, answerer)
 
@@ -60,8 +64,8 @@ def test_both_sides_learn_the_identity_of_the_other(mode: Mode) -> None:
 
 def test_handshake_bytes_match_the_protocol_reference() -> None:
     """These bytes are specified in docs/reference/peer-protocol.md, and must not change."""
-    dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-    hello = dialer.hello(Purpose.LINK, SHOWN)
+    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
 
     text = (
         f'{{"group":"{GROUP}","member":1,"name":"a","address":"127.0.0.1:1",'
@@ -69,24 +73,28 @@ def test_handshake_bytes_match_the_protocol_reference() -> None:
     ).encode()
     head = b"accrdgrp" + b"\1\0\1\0" + b"\1\1" + b"a" * 8 + b"a" * 32
     assert hello == head + len(text).to_bytes(2, "little") + text
-    welcome = answerer.greeted(hello)
+    welcome = answerer.handle_hello(hello)
     sizes = len(hello).to_bytes(4, "little") + len(welcome).to_bytes(4, "little")
     seen = hashlib.sha256(sizes + hello + welcome + SHOWN).digest()
-    proof = dialer.welcomed(welcome)
+    proof = dialer.handle_welcome(welcome)
     assert proof == hmac.digest(NEW, b"accord members 1: dialer" + seen, "sha256")
-    answer = answerer.proved(proof)
+    answer = answerer.verify_proof(proof)
     assert answer == hmac.digest(NEW, b"accord members 1: answerer" + seen, "sha256")
 
 
 def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
     """If the two sides see different certificates, neither proof verifies."""
-    dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-    proof = dialer.welcomed(answerer.greeted(dialer.hello(Purpose.LINK, b"m" * 32)))
+    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    proof = dialer.handle_welcome(
+        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, b"m" * 32))
+    )
 
-    assert code_of(lambda: answerer.proved(proof)) == "wrong-secret"
-    same = Dialer(side(A, NEW))
-    answer = answerer.proved(same.welcomed(answerer.greeted(same.hello(Purpose.LINK, SHOWN))))
-    assert code_of(lambda: dialer.proved(answer)) == "wrong-secret"
+    assert code_of(lambda: answerer.verify_proof(proof)) == "wrong-secret"
+    same = ClientHandshake(side(A, NEW))
+    answer = answerer.verify_proof(
+        same.handle_welcome(answerer.handle_hello(same.build_hello(ConnectionPurpose.LINK, SHOWN)))
+    )
+    assert code_of(lambda: dialer.verify_proof(answer)) == "wrong-secret"
 
 
 @pytest.mark.parametrize(
@@ -104,7 +112,7 @@ def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
 def test_handshake_works_during_secret_rotation(
     dials: list[bytes], answers: list[bytes], code: str
 ) -> None:
-    dialer, answerer = Dialer(side(A, *dials)), Answerer(side(B, *answers), SHOWN)
+    dialer, answerer = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *answers), SHOWN)
 
     if code:
         assert code_of(lambda: shake(dialer, answerer)) == code
@@ -115,70 +123,72 @@ def test_handshake_works_during_secret_rotation(
 
 
 def test_proof_cannot_be_replayed() -> None:
-    dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-    hello = dialer.hello(Purpose.LINK, SHOWN)
-    proof = dialer.welcomed(answerer.greeted(hello))
-    answerer.proved(proof)
-    later = Answerer(side(B, NEW, draw=9), SHOWN)
-    later.greeted(hello)
+    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+    proof = dialer.handle_welcome(answerer.handle_hello(hello))
+    answerer.verify_proof(proof)
+    later = ServerHandshake(side(B, NEW, draw=9), SHOWN)
+    later.handle_hello(hello)
 
-    assert code_of(lambda: later.proved(proof)) == "wrong-secret"
+    assert code_of(lambda: later.verify_proof(proof)) == "wrong-secret"
 
 
 def test_response_cannot_be_replayed() -> None:
-    dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-    welcome = answerer.greeted(dialer.hello(Purpose.LINK, SHOWN))
-    answer = answerer.proved(dialer.welcomed(welcome))
-    later = Dialer(side(A, NEW, draw=9))
-    later.hello(Purpose.LINK, SHOWN)
-    later.welcomed(welcome)
+    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    welcome = answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
+    answer = answerer.verify_proof(dialer.handle_welcome(welcome))
+    later = ClientHandshake(side(A, NEW, draw=9))
+    later.build_hello(ConnectionPurpose.LINK, SHOWN)
+    later.handle_welcome(welcome)
 
-    assert code_of(lambda: later.proved(answer)) == "wrong-secret"
+    assert code_of(lambda: later.verify_proof(answer)) == "wrong-secret"
 
 
 def test_messages_cannot_be_reflected() -> None:
-    dialer = Dialer(side(A, NEW))
-    hello = dialer.hello(Purpose.LINK, SHOWN)
-    assert code_of(lambda: dialer.welcomed(hello)) == "ourselves"
+    dialer = ClientHandshake(side(A, NEW))
+    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+    assert code_of(lambda: dialer.handle_welcome(hello)) == "ourselves"
 
-    dialer = Dialer(side(A, NEW))
-    proof = dialer.welcomed(
-        Answerer(side(B, NEW), SHOWN).greeted(dialer.hello(Purpose.LINK, SHOWN))
+    dialer = ClientHandshake(side(A, NEW))
+    proof = dialer.handle_welcome(
+        ServerHandshake(side(B, NEW), SHOWN).handle_hello(
+            dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+        )
     )
-    assert code_of(lambda: dialer.proved(proof)) == "wrong-secret"
+    assert code_of(lambda: dialer.verify_proof(proof)) == "wrong-secret"
 
 
 def test_proof_cannot_be_relayed_to_another_peer() -> None:
     """An attacker who poses as b cannot use the proof that a gave to c."""
     dialer, b, c = (
-        Dialer(side(A, NEW)),
-        Answerer(side(B, NEW), SHOWN),
-        Answerer(side(claim_of("c", 3), NEW), SHOWN),
+        ClientHandshake(side(A, NEW)),
+        ServerHandshake(side(B, NEW), SHOWN),
+        ServerHandshake(side(claim_of("c", 3), NEW), SHOWN),
     )
-    hello = dialer.hello(Purpose.LINK, SHOWN)
-    c.greeted(hello)
-    proof = dialer.welcomed(b.greeted(hello))
+    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+    c.handle_hello(hello)
+    proof = dialer.handle_welcome(b.handle_hello(hello))
 
-    assert code_of(lambda: c.proved(proof)) == "wrong-secret"
+    assert code_of(lambda: c.verify_proof(proof)) == "wrong-secret"
 
 
 def test_tampered_message_is_rejected() -> None:
-    hello = Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN)
+    hello = ClientHandshake(side(A, NEW)).build_hello(ConnectionPurpose.LINK, SHOWN)
     for place in range(len(hello)):
         for bit in (1, 0x20):
-            dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-            changed = bytearray(dialer.hello(Purpose.LINK, SHOWN))
+            dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+            changed = bytearray(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
             changed[place] ^= bit
             with pytest.raises(Refusal):
-                answerer.proved(dialer.welcomed(answerer.greeted(bytes(changed))))
-    welcome = Answerer(side(B, NEW), SHOWN).greeted(hello)
+                answerer.verify_proof(dialer.handle_welcome(answerer.handle_hello(bytes(changed))))
+    welcome = ServerHandshake(side(B, NEW), SHOWN).handle_hello(hello)
     for place in range(len(welcome)):
-        dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
-        answerer.greeted(dialer.hello(Purpose.LINK, SHOWN))
+        dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
         changed = bytearray(welcome)
         changed[place] ^= 1
         with pytest.raises(Refusal):
-            answerer.proved(dialer.welcomed(bytes(changed)))
+            answerer.verify_proof(dialer.handle_welcome(bytes(changed)))
 
 
 @pytest.mark.parametrize(
@@ -188,8 +198,8 @@ def test_tampered_message_is_rejected() -> None:
 def test_newest_common_protocol_version_is_chosen(
     ours: tuple[int, int], theirs: tuple[int, int], agreed: int
 ) -> None:
-    dialer = Dialer(side(replace(A, protocol=ours), NEW))
-    answerer = Answerer(side(replace(B, protocol=theirs), NEW), SHOWN)
+    dialer = ClientHandshake(side(replace(A, protocol=ours), NEW))
+    answerer = ServerHandshake(side(replace(B, protocol=theirs), NEW), SHOWN)
 
     if agreed:
         shake(dialer, answerer)
@@ -198,15 +208,18 @@ def test_newest_common_protocol_version_is_chosen(
         assert code_of(lambda: shake(dialer, answerer)) == "protocol"
 
 
-@pytest.mark.parametrize("theirs", [Mode.NONE, Mode.CERTIFICATES])
-def test_peer_with_a_secret_rejects_a_peer_without_one(theirs: Mode) -> None:
-    dialer, answerer = Dialer(side(A, mode=theirs)), Answerer(side(B, NEW), SHOWN)
+@pytest.mark.parametrize("theirs", [AuthMode.NONE, AuthMode.CERTIFICATES])
+def test_peer_with_a_secret_rejects_a_peer_without_one(theirs: AuthMode) -> None:
+    dialer, answerer = ClientHandshake(side(A, mode=theirs)), ServerHandshake(side(B, NEW), SHOWN)
 
     assert code_of(lambda: shake(dialer, answerer)) == "security"
 
 
 def test_copied_data_dir_is_detected() -> None:
-    dialer, answerer = Dialer(side(A, NEW)), Answerer(side(replace(B, member=1), NEW), SHOWN)
+    dialer, answerer = (
+        ClientHandshake(side(A, NEW)),
+        ServerHandshake(side(replace(B, member=1), NEW), SHOWN),
+    )
 
     assert code_of(lambda: shake(dialer, answerer)) == "same-member"
 
@@ -217,7 +230,7 @@ def test_copied_data_dir_is_detected() -> None:
         replace(A, name=""),
         replace(A, name="a" * 64),
         replace(A, name="a\nb"),
-        replace(A, group="0" * 65),
+        replace(A, cluster="0" * 65),
         replace(A, member=-1),
         replace(A, member=1 << 63),
         replace(A, address="x" * 301),
@@ -225,28 +238,35 @@ def test_copied_data_dir_is_detected() -> None:
         replace(A, level=1 << 20),
     ],
 )
-def test_out_of_range_claims_are_rejected(claim: Claim) -> None:
-    answerer = Answerer(side(B, NEW), SHOWN)
-    drawn = Ourselves(claim, Mode.SECRET, (NEW,), b"x" * 8, b"x" * 32)
+def test_out_of_range_claims_are_rejected(claim: PeerIdentity) -> None:
+    answerer = ServerHandshake(side(B, NEW), SHOWN)
+    drawn = HandshakeParams(claim, AuthMode.SECRET, (NEW,), b"x" * 8, b"x" * 32)
 
-    assert code_of(lambda: answerer.greeted(Dialer(drawn).hello(Purpose.LINK, SHOWN))) == "garbage"
+    assert (
+        code_of(
+            lambda: answerer.handle_hello(
+                ClientHandshake(drawn).build_hello(ConnectionPurpose.LINK, SHOWN)
+            )
+        )
+        == "garbage"
+    )
 
 
 @given(st.binary(max_size=300))
 def test_garbage_greeting_is_rejected(data: bytes) -> None:
     with pytest.raises(Refusal):
-        Answerer(side(B, NEW), SHOWN).greeted(data)
+        ServerHandshake(side(B, NEW), SHOWN).handle_hello(data)
 
 
 @given(st.data())
 def test_corrupted_greeting_is_rejected_or_parsed(data: st.DataObject) -> None:
-    hello = bytearray(Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN))
+    hello = bytearray(ClientHandshake(side(A, NEW)).build_hello(ConnectionPurpose.LINK, SHOWN))
     for _ in range(data.draw(st.integers(1, 4))):
         place = data.draw(st.integers(0, len(hello) - 1))
         hello[place] = data.draw(st.integers(0, 255))
     cut = data.draw(st.integers(0, len(hello)))
     try:
-        claim = Greeting.read(bytes(hello[:cut])).claim
+        claim = Greeting.decode(bytes(hello[:cut])).claim
     except Refusal:
         return
     assert claim.name.isprintable()
@@ -254,19 +274,19 @@ def test_corrupted_greeting_is_rejected_or_parsed(data: st.DataObject) -> None:
 
 
 def test_newer_version_may_add_claim_fields() -> None:
-    hello = Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN)
+    hello = ClientHandshake(side(A, NEW)).build_hello(ConnectionPurpose.LINK, SHOWN)
     text = claim_of("a", 1).to_bytes()[:-1] + b',"colour":"blue"}'
     longer = hello[:54] + len(text).to_bytes(2, "little") + text
 
-    assert Greeting.read(longer).claim == A
+    assert Greeting.decode(longer).claim == A
 
 
 @given(st.binary(max_size=200))
 def test_any_refusal_can_be_parsed(data: bytes) -> None:
-    assert read_refusal(data).heard
+    assert decode_refusal(data).from_peer
 
 
 def test_refusal_keeps_its_message() -> None:
-    refusal = read_refusal(Refusal("removed", "b was removed", "empty it").to_bytes())
+    refusal = decode_refusal(Refusal("removed", "b was removed", "empty it").to_bytes())
 
     assert (refusal.code, refusal.message, refusal.hint) == ("removed", "b was removed", "empty it")

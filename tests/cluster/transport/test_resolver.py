@@ -13,15 +13,15 @@ from cluster.transport.harness import (
     PATIENCE,
     Instance,
     instances,
-    listening,
-    some,
+    listening_socket,
+    make_instances,
     until,
     with_secret,
 )
-from lb.cluster.pending import settle
+from lb.cluster.pending import resolve_if_pending
 from lb.cluster.transport import peers
 from lb.cluster.transport.connection import PeerUnreachable
-from lb.cluster.transport.resolver import Places
+from lb.cluster.transport.resolver import PeerResolver
 
 
 class Names:
@@ -39,12 +39,12 @@ class Names:
     async def getaddrinfo(self, host: str, port: int, **_: object) -> list[Any]:
         self.asked += 1
         answered = self._loop.create_future()
-        self._loop.call_later(self._seconds, settle, answered, None)
+        self._loop.call_later(self._seconds, resolve_if_pending, answered, None)
         await answered
         return [(0, 0, 0, "", (each, port)) for each in self._hosts]
 
     def serve(self, instance: Instance) -> None:
-        instance.peers._places._loop = cast(asyncio.AbstractEventLoop, self)
+        instance.peers._resolver._loop = cast(asyncio.AbstractEventLoop, self)
 
 
 def named(instance: Instance) -> str:
@@ -55,12 +55,12 @@ async def test_members_connect_though_lookups_outlast_the_dial_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As when the first of two name servers is down."""
-    monkeypatch.setattr(peers, "DIAL_SECONDS", 1.0)
-    a, b = some(2, with_secret)
+    monkeypatch.setattr(peers, "CONNECT_TIMEOUT_S", 1.0)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
         names = Names(1.5)
         names.serve(a)
-        a.meet(b, by={"b": named(b)})
+        a.connect_to(b, by={"b": named(b)})
         # Slow name resolution must not make a member count as lost.
         assert (await a.peers.call(named(b), "who", {}, 1.2))["name"] == "b"
         await until(lambda: a.reaches(b))
@@ -69,12 +69,12 @@ async def test_members_connect_though_lookups_outlast_the_dial_timeout(
 
 async def test_unresponsive_address_leaves_time_for_the_next() -> None:
     """As when a name also has an IPv6 address that a firewall drops."""
-    a, b = some(2, with_secret)
+    a, b = make_instances(2, with_secret)
     async with instances(a, b):
         port = int(b.address.rpartition(":")[2])
-        with listening("127.0.0.2", port):
+        with listening_socket("127.0.0.2", port):
             Names(0.0, ("127.0.0.2", "127.0.0.1")).serve(a)
-            a.meet(b, by={"b": named(b)})
+            a.connect_to(b, by={"b": named(b)})
             await until(lambda: a.reaches(b))
 
 
@@ -82,7 +82,7 @@ async def test_unresponsive_address_leaves_time_for_the_next() -> None:
 async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
     monkeypatch: pytest.MonkeyPatch, code: str, nameless: bool
 ) -> None:
-    places, names = Places(), Names(0.0)
+    places, names = PeerResolver(), Names(0.0)
 
     async def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(getattr(socket, code), "it failed")
@@ -90,24 +90,24 @@ async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
     monkeypatch.setattr(names, "getaddrinfo", fail)
     places._loop = cast(asyncio.AbstractEventLoop, names)
     with pytest.raises(PeerUnreachable, match="it failed") as why:
-        await places.of("lb-b.example:1")
-    assert why.value.nameless is nameless
+        await places.resolve("lb-b.example:1")
+    assert why.value.dns_failed is nameless
     await places.close()
 
 
 async def test_lookup_outlives_its_caller_and_expires_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    places, names = Places(), Names(0.1)
+    places, names = PeerResolver(), Names(0.1)
     places._loop = cast(asyncio.AbstractEventLoop, names)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
-            await places.of("lb-b.example:1")
+            await places.resolve("lb-b.example:1")
     async with asyncio.timeout(PATIENCE):
-        assert await places.of("lb-b.example:1") == [("127.0.0.1", 1)]
+        assert await places.resolve("lb-b.example:1") == [("127.0.0.1", 1)]
         assert names.asked == 1
-        monkeypatch.setattr("lb.cluster.transport.resolver.FRESH_SECONDS", 0.0)
-        await places.of("lb-c.example:1")
-        await places.of("lb-c.example:1")
+        monkeypatch.setattr("lb.cluster.transport.resolver.CACHE_TTL_S", 0.0)
+        await places.resolve("lb-c.example:1")
+        await places.resolve("lb-c.example:1")
     assert names.asked == 3
     await places.close()

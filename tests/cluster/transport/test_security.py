@@ -16,20 +16,20 @@ import trustme
 from cluster.transport.harness import (
     PATIENCE,
     Instance,
-    Stranger,
-    Wire,
+    RawClient,
+    TcpProxy,
     claim_of,
     instances,
+    make_instances,
     message,
-    some,
     until,
     with_secret,
 )
 from lb.cluster.transport import connection, peers
 from lb.cluster.transport.connection import PeerConnection
-from lb.cluster.transport.handshake import Purpose
-from lb.cluster.transport.peers import PeerRefused, PeerUnreachable, Security
-from lb.cluster.transport.security import names_of
+from lb.cluster.transport.handshake import ConnectionPurpose
+from lb.cluster.transport.peers import PeerCredentials, PeerRefused, PeerUnreachable
+from lb.cluster.transport.security import cert_names
 from lb.config.certificates import BadCertificateError
 from lb.errors import OperatorError
 
@@ -54,8 +54,8 @@ class Files:
     def trust(self, *authorities: trustme.CA) -> None:
         self.ca.write_bytes(b"".join(each.cert_pem.bytes() for each in authorities))
 
-    def security(self) -> Security:
-        return Security.tls(str(self.cert), str(self.key), str(self.ca))
+    def security(self) -> PeerCredentials:
+        return PeerCredentials.tls(str(self.cert), str(self.key), str(self.ca))
 
 
 def members(folder: Path, *names: str) -> list[Instance]:
@@ -67,8 +67,8 @@ def members(folder: Path, *names: str) -> list[Instance]:
 
 async def test_members_with_cluster_certificates_connect(tmp_path: Path) -> None:
     a, b = members(tmp_path, "a", "b")
-    async with instances(a, b), Wire(b.address) as wire:
-        a.meet(b, by={"b": wire.address})
+    async with instances(a, b), TcpProxy(b.address) as wire:
+        a.connect_to(b, by={"b": wire.address})
         await until(lambda: a.reaches(b) and b.reaches(a))
         said = [message(1, 2, n) + b"x" * size for n, size in enumerate((0, 9, 1 << 20, 3))]
         assert all(a.peers.send(2, each) for each in said)
@@ -101,8 +101,8 @@ async def test_mismatched_certificate_is_rejected(
                 with pytest.raises((PeerRefused, PeerUnreachable)) as refused:
                     await asks.peers.call(other.address, "who", {}, PATIENCE)
                 assert why in str(refused.value)
-        a.meet(b)
-        b.meet(a)
+        a.connect_to(b)
+        b.connect_to(a)
         await until(lambda: any("cannot" in text or "refuse" in text for text in said(caplog)))
         assert not a.peers.connected
         assert not b.peers.connected
@@ -145,9 +145,9 @@ async def test_missing_certificate_old_tls_and_plaintext_are_rejected(tmp_path: 
         CA.issue_cert("b").configure_cert(old)
         with pytest.raises((ssl.SSLError, ConnectionResetError)):
             await asyncio.open_connection(host, int(port), ssl=old)
-        plain = await Stranger.to(a.address)
-        await plain.say(b"\x10\0\0\0\1accrdgrp")
-        await plain.is_left()
+        plain = await RawClient.to(a.address)
+        await plain.write_bytes(b"\x10\0\0\0\1accrdgrp")
+        await plain.wait_closed()
         b = Instance(claim_of("b", 2), with_secret())
         async with instances(b):
             for asks, other in ((a, b), (b, a)):
@@ -158,16 +158,16 @@ async def test_missing_certificate_old_tls_and_plaintext_are_rejected(tmp_path: 
 async def test_new_certificate_and_ca_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(peers, "FILES_EVERY", 0.05)
+    monkeypatch.setattr(peers, "CERT_CHECK_INTERVAL_S", 0.05)
 
     caplog.set_level(logging.INFO)
     files, others = Files(tmp_path, "a"), Files(tmp_path, "b")
     a = Instance(claim_of("a", 1), files.security())
     b = Instance(claim_of("b", 2), others.security())
     async with instances(a, b):
-        a.meet(b)
+        a.connect_to(b)
         await until(lambda: a.reaches(b))
-        before = set(a.peers._all)
+        before = set(a.peers._connections)
         files.cert.write_text("half a")
         await until(lambda: said(caplog))
         assert await a.peers.call(b.address, "who", {}, PATIENCE), "the old pair serves"
@@ -178,7 +178,7 @@ async def test_new_certificate_and_ca_are_loaded(
         others.trust(CA, OTHER_CA)
         await until(lambda: caplog.text.count("reloaded the cluster certificates") == 2)
         assert await a.peers.call(b.address, "who", {}, PATIENCE)
-        assert before <= a.peers._all, "existing connections stay open"
+        assert before <= a.peers._connections, "existing connections stay open"
     assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
 
 
@@ -186,11 +186,11 @@ async def test_tls_peer_that_never_reads_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The send queue is limited with TLS too, and the connection is fully closed."""
-    monkeypatch.setattr(peers, "STUCK_SECONDS", 0.5)
+    monkeypatch.setattr(peers, "WRITE_STALL_TIMEOUT_S", 0.5)
     monkeypatch.setattr(connection, "QUEUE_BYTES_MAX", 1 << 20)
     a, b = members(tmp_path, "a", "b")
-    async with instances(a, b), Wire(b.address) as wire:
-        a.meet(b, by={"b": wire.address})
+    async with instances(a, b), TcpProxy(b.address) as wire:
+        a.connect_to(b, by={"b": wire.address})
         await until(lambda: a.reaches(b))
         wire.hold(back=False)
         body, sent = message(1, 2) + b"x" * 100_000, 0
@@ -198,8 +198,8 @@ async def test_tls_peer_that_never_reads_is_disconnected(
             sent += 1
             assert sent < 1000
             await asyncio.sleep(0)
-        (way,) = a.peers._all
-        assert way.waiting <= 1 << 20
+        (way,) = a.peers._connections
+        assert way.queued_bytes <= 1 << 20
         await until(way.is_closed)
         assert way.reason is None
 
@@ -217,8 +217,8 @@ def test_failed_reload_reports_the_error_and_keeps_the_old_state(tmp_path: Path)
     assert security.reload()
     assert security.contexts is not before
     with pytest.raises(OperatorError):
-        Security.tls(str(tmp_path / "no"), str(files.key), str(files.ca))
-    assert not Security.none().reload()
+        PeerCredentials.tls(str(tmp_path / "no"), str(files.key), str(files.ca))
+    assert not PeerCredentials.none().reload()
 
 
 def test_contexts_are_strict(tmp_path: Path) -> None:
@@ -241,27 +241,29 @@ async def test_secrets_change_while_members_are_connected() -> None:
     Add the new secret, make it first, then remove the old one. Members stay connected at each step,
     and connections that used the removed secret are reopened.
     """
-    a, b = some(2, lambda: Security.secret((OLD,)))
+    a, b = make_instances(2, lambda: PeerCredentials.secret((OLD,)))
     async with instances(a, b):
-        a.meet(b)
-        b.meet(a)
+        a.connect_to(b)
+        b.connect_to(a)
         # One connection is enough to reach a peer, so wait for both directions.
         await until(lambda: len(links(a)) == len(links(b)) == 2 and a.reaches(b) and b.reaches(a))
         for secrets in ((OLD, NEW), (NEW, OLD)):
             for each in (a, b):
                 before = links(each)
-                each.security.adopt(Security.secret(secrets))
+                each.security.update_from(PeerCredentials.secret(secrets))
                 assert await a.peers.call(b.address, "who", {}, PATIENCE)
                 assert await b.peers.call(a.address, "who", {}, PATIENCE)
                 assert links(each) == before
         for each in (a, b):
-            each.security.adopt(Security.secret((NEW,)))
+            each.security.update_from(PeerCredentials.secret((NEW,)))
         await until(lambda: a.reaches(b) and b.reaches(a) and only_new(a) and only_new(b))
 
 
 def links(instance: Instance) -> set[PeerConnection]:
-    found = instance.peers._all
-    return {each for each in found if not each.is_closed() and each.purpose is Purpose.LINK}
+    found = instance.peers._connections
+    return {
+        each for each in found if not each.is_closed() and each.purpose is ConnectionPurpose.LINK
+    }
 
 
 def only_new(instance: Instance) -> bool:
@@ -270,18 +272,18 @@ def only_new(instance: Instance) -> bool:
 
 
 @pytest.mark.parametrize(
-    "other", [Security.none, lambda: Security.secret((b"one", b"two", b"three"))]
+    "other", [PeerCredentials.none, lambda: PeerCredentials.secret((b"one", b"two", b"three"))]
 )
 def test_incompatible_or_empty_security_settings_are_rejected(
-    other: Callable[[], Security],
+    other: Callable[[], PeerCredentials],
 ) -> None:
     security = with_secret()
     with pytest.raises(OperatorError):
-        security.adopt(other())
+        security.update_from(other())
     with pytest.raises(OperatorError):
-        Security.secret(())
+        PeerCredentials.secret(())
     with pytest.raises(OperatorError):
-        Security.secret((b"",))
+        PeerCredentials.secret((b"",))
 
 
 def test_secrets_are_never_shown() -> None:
@@ -294,5 +296,5 @@ def test_names_are_read_from_a_certificate() -> None:
         "subjectAltName": (("DNS", "a"), ("DNS", "a.example"), ("IP Address", "127.0.0.1")),
     }
 
-    assert names_of(certificate) == ("a", "a.example")
-    assert names_of({}) == ()
+    assert cert_names(certificate) == ("a", "a.example")
+    assert cert_names({}) == ()
