@@ -110,17 +110,13 @@ def _print_request_record(data: dict[str, Any]) -> None:
     for attempt in data["tries"]:
         at = f" at {attempt['endpoint']}" if "endpoint" in attempt else ""
         echo(
-
-                f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after "
-                f"{attempt['duration_ms']:.1f} ms"
-
+            f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after "
+            f"{attempt['duration_ms']:.1f} ms"
         )
     if data["upstream"] and data["candidates"]:
         echo(
-
-                f"upstream  {data['upstream']}, {_format_balancing(data)}; backends "
-                "at the time of the request:"
-
+            f"upstream  {data['upstream']}, {_format_balancing(data)}; backends "
+            "at the time of the request:"
         )
         _print_candidates(data)
 

@@ -337,10 +337,8 @@ def _print_recent_changes(changes: list[dict[str, Any]]) -> None:
     for index, each in enumerate(changes):
         more = "; see `lb events` for more" if each is changes[-1] else ""
         echo(
-
-                f"{'' if index else 'changed':<10} {format_age(now() - each['at'])} "
-                f"ago: {format_change(each)}{more}"
-
+            f"{'' if index else 'changed':<10} {format_age(now() - each['at'])} "
+            f"ago: {format_change(each)}{more}"
         )
 
 

@@ -216,10 +216,8 @@ def new(name: str, folder: str) -> None:
         raise OperatorError(f"cannot write to {directory}: {error.strerror}") from None
     echo_err(f"wrote {', '.join(map(str, files))}")
     echo_err(
-
-            f"test it with `lb plugin check {directory / f'{stem}.py'}` and "
-            f"`python -m pytest {directory}`"
-
+        f"test it with `lb plugin check {directory / f'{stem}.py'}` and "
+        f"`python -m pytest {directory}`"
     )
     echo_err(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
 

@@ -451,7 +451,7 @@ class Respond(Section):
     location: Annotated[str, Location()] | None = setting(
         None, "Redirect target, sent in the Location header.", "https://example.com/"
     )
-    body: Annotated[str, PublicText(lines=True, empty=True)] = setting(
+    body: Annotated[str, PublicText(multiline=True, allow_empty=True)] = setting(
         "", "Response body, sent as plain text."
     )
 

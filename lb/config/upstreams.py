@@ -116,7 +116,7 @@ class Health(Section):
         "Host header for health checks. Defaults to the name in the upstream's host_header, or"
         " else to the backend's address.",
     )
-    body: Annotated[str, Text(lines=True)] | None = setting(
+    body: Annotated[str, Text(multiline=True)] | None = setting(
         None, "Text that the response body must contain for the check to succeed.", "ok"
     )
 
@@ -316,22 +316,22 @@ class UpstreamTls(Section):
     noun = "an upstream's tls"
 
     verify: Bool = setting(True, "Verify the backend's certificate and host name.")
-    ca: Annotated[str, FileName(empty=True)] = setting(
+    ca: Annotated[str, FileName(allow_empty=True)] = setting(
         "",
         "CA certificates (PEM file) for verifying backends. Defaults to the system's CAs.",
         "backends-ca.pem",
     )
-    server_name: Annotated[str, Text(empty=True)] = setting(
+    server_name: Annotated[str, Text(allow_empty=True)] = setting(
         "",
         "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the"
         ' backend\'s address. The value "host" uses the Host header of each request, for backends'
         " with virtual hosts.",
         "api.internal",
     )
-    cert: Annotated[str, FileName(empty=True)] = setting(
+    cert: Annotated[str, FileName(allow_empty=True)] = setting(
         "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.net.tls"
     )
-    key: Annotated[str, FileName(empty=True)] = setting(
+    key: Annotated[str, FileName(allow_empty=True)] = setting(
         "", "Private key of the client certificate (PEM file).", "lb.key"
     )
 
@@ -361,7 +361,7 @@ class Upstream(Section):
     noun = "an upstream"
 
     balance: Annotated[
-        str, ChoiceOrPlugin(tuple(POLICIES), also=(("weighted", "round_robin"),))
+        str, ChoiceOrPlugin(tuple(POLICIES), aliases=(("weighted", "round_robin"),))
     ] = setting(
         "round_robin",
         "Load balancing algorithm. All algorithms take backend weights into account.",

@@ -238,10 +238,8 @@ class RaiseFeatureLevel(Command):
     def __post_init__(self) -> None:
         if self.level > FEATURE_LEVEL:
             raise ValueError(
-
-                    f"feature level {self.level} is not supported; this version "
-                    f"supports up to {FEATURE_LEVEL}"
-
+                f"feature level {self.level} is not supported; this version "
+                f"supports up to {FEATURE_LEVEL}"
             )
 
 

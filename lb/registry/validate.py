@@ -258,10 +258,8 @@ def _check_duration(command: PatchBackend) -> Refusal | None:
         return None
     if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:
         return _invalid_refusal(
-
-                f"a temporary change must last from {OVERRIDE_MIN_S} s to "
-                f"{OVERRIDE_MAX_S // 86400} days"
-
+            f"a temporary change must last from {OVERRIDE_MIN_S} s to "
+            f"{OVERRIDE_MAX_S // 86400} days"
         )
     if set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
         return None

@@ -137,7 +137,8 @@ class FastJsonFormatter:
             format_ms(record.connect_s),
             format_ms(record.first_byte_s), record.bytes_in, record.bytes_out,
             fragment.prefix,
-            duration if tried_seconds == seconds else format_ms(tried_seconds) if tried_end else b"",
+            duration if tried_seconds == seconds
+            else format_ms(tried_seconds) if tried_end else b"",
             fragment.suffix,
         )  # fmt: skip
 

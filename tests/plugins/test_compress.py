@@ -22,7 +22,7 @@ brotli = importlib.import_module("brotli")
 zstandard = importlib.import_module("zstandard")
 TEXT = b"She sells sea shells by the sea shore. " * 100
 ALL = "gzip, deflate, br, zstd"
-best_of = make(PLUGIN).start.__globals__["best_of"]
+negotiate_coding = make(PLUGIN).start.__globals__["negotiate_coding"]
 
 
 def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
@@ -105,7 +105,7 @@ def test_repeated_accept_encoding_headers_are_combined() -> None:
 
 @given(st.text(st.sampled_from("gzipbrstd*,;=q01. x"), max_size=80))
 def test_any_accept_encoding_value_can_be_parsed(accepted: str) -> None:
-    assert best_of(accepted, ("zstd", "br", "gzip")) in ("zstd", "br", "gzip", "")
+    assert negotiate_coding(accepted, ("zstd", "br", "gzip")) in ("zstd", "br", "gzip", "")
 
 
 def test_encodings_and_their_order_are_configurable() -> None:
