@@ -25,12 +25,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 COMPILERS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
 FOLDERS: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
 # Other modules on the path of every request.
-ALSO: Final = (
-    "lb/ipc/shared_table.py",
-    "lb/net/cidr.py",
-    "lb/net/ip.py",
-    "lb/plugin/message_state.py",
-)
+ALSO: Final = ("lb/ipc/shared_table.py", "lb/net/cidr.py", "lb/net/ip.py", "lb/plugin/message_state.py")
 _SELDOM: Final = "runs once per connection, timer tick or reload, or for few requests"
 LEFT_OUT: Final = {
     **dict.fromkeys(
@@ -89,9 +84,7 @@ def asked() -> bool | None:
     """Return the value of ACCORD_COMPILE as a boolean, or None if it is unset."""
     word = os.environ.get("ACCORD_COMPILE", "")
     if word not in ("", "0", "1"):
-        sys.exit(
-            f"ACCORD_COMPILE is {word!r}, but must be 0 (do not compile) or 1 (require compiling)"
-        )
+        sys.exit(f"ACCORD_COMPILE is {word!r}, but must be 0 (do not compile) or 1 (require compiling)")
     return word == "1" if word else None
 
 
@@ -116,9 +109,7 @@ def compile_into(folder: Path, root: Path) -> list[Path]:
     return list((folder / "made").rglob("*.so"))
 
 
-def compile_library(
-    folder: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool
-) -> None:
+def compile_library(folder: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool) -> None:
     """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
     from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
     from setuptools import Distribution  # noqa: PLC0415

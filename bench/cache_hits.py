@@ -26,16 +26,7 @@ from compare import (
     relative_to_nginx,
     running,
 )
-from proxy_configs import (
-    BenchError,
-    Proxy,
-    accord,
-    backend_config,
-    checkout_lb,
-    free_port,
-    nginx,
-    program,
-)
+from proxy_configs import BenchError, Proxy, accord, backend_config, checkout_lb, free_port, nginx, program
 
 FOR_ALL = 'add_header Cache-Control "public, max-age=3600"; return 200'
 KEPT_BY_NGINX = "proxy_cache kept; proxy_cache_valid 200 1h;"
@@ -73,9 +64,7 @@ def main() -> int:
     parser.add_argument("--size", type=comma_list(tuple(SIZES)), default=["1k"])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=3, help="of one turn")
-    parser.add_argument(
-        "--rate", type=float, default=1000.0, help="requests per second; 0 means unlimited"
-    )
+    parser.add_argument("--rate", type=float, default=1000.0, help="requests per second; 0 means unlimited")
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     options = parser.parse_args()
 

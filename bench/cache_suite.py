@@ -95,11 +95,7 @@ def await_port(port: int, log: Path) -> None:
 def run(suite: Path, url: str, directory: Path, only: str) -> list[tuple[str, str, str, object]]:
     """Run the suite and return the kind, result, name and message of each test."""
     node = program("node")
-    environment = os.environ | {
-        "npm_config_base": url,
-        "npm_config_id": only,
-        "npm_package_config_id": "",
-    }
+    environment = os.environ | {"npm_config_base": url, "npm_config_id": only, "npm_package_config_id": ""}
     done = subprocess.run(
         [node, "--no-warnings", "test-engine/cli.mjs"],
         cwd=suite, env=environment, stdout=subprocess.PIPE, timeout=RUN_S, check=True,
@@ -110,19 +106,13 @@ def run(suite: Path, url: str, directory: Path, only: str) -> list[tuple[str, st
     results, grader = directory / "results.json", suite / "judge.mjs"
     results.write_bytes(done.stdout)
     grader.write_text(GRADER_SCRIPT)
-    said = subprocess.run(
-        [node, grader.name, str(results)], cwd=suite, capture_output=True, check=True
-    )
+    said = subprocess.run([node, grader.name, str(results)], cwd=suite, capture_output=True, check=True)
     return [(kind, end, name, why) for kind, end, name, why in json.loads(said.stdout)]
 
 
 def report(evaluated: list[tuple[str, str, str, object]]) -> bool:
     """Print the results and return whether they meet the target."""
-    for kind, word in (
-        ("required", "fail"),
-        ("required", "setup_fail"),
-        ("optimal", "optional_fail"),
-    ):
+    for kind, word in (("required", "fail"), ("required", "setup_fail"), ("optimal", "optional_fail")):
         for of, end, name, why in evaluated:
             if (of, end) == (kind, word):
                 print(f"{kind} {word}: {name}: {why}")
@@ -130,18 +120,14 @@ def report(evaluated: list[tuple[str, str, str, object]]) -> bool:
     passed, failed = counts["required", "pass"], counts["required", "fail"]
     required = sum(count for (kind, _), count in counts.items() if kind == "required")
     optional = sum(count for (kind, _), count in counts.items() if kind == "optimal")
-    print(
-        f"required: {passed} passed, {failed} failed, {required - passed - failed} not applicable"
-    )
+    print(f"required: {passed} passed, {failed} failed, {required - passed - failed} not applicable")
     print(f"optional: {counts['optimal', 'pass']} of {optional} passed")
     return not failed and passed >= PASSED_MIN
 
 
 def main() -> int:
     """Run the suite against a new `lb` instance or an already running cache."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--lb", default=str(Path(sys.prefix) / "bin/lb"), help="the command")
     parser.add_argument("--url", help="a cache that runs already")
     parser.add_argument("--port", type=int, default=0, help="where that expects its backend")

@@ -34,8 +34,4 @@ def chart(cases: Mapping[str, Mapping[str, float]]) -> str:
         y += GAP
     size = f'width="{LEFT + WIDTH + 60}" height="{y}"'
     style = 'font-family="system-ui, sans-serif" font-size="13" fill="#4b5563"'
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>\n'
-        + "\n".join(pieces)
-        + "\n</svg>\n"
-    )
+    return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>\n' + "\n".join(pieces) + "\n</svg>\n"

@@ -165,9 +165,7 @@ def together(visit: Visit) -> Visit:
 
 def stream(path: str, port: int, times: int) -> None:
     """Send HTTP/2 requests, ten at a time on each of eight connections."""
-    fields = [
-        word for line in FIELDS.splitlines() if not line.startswith("Host") for word in ("-H", line)
-    ]
+    fields = [word for line in FIELDS.splitlines() if not line.startswith("Host") for word in ("-H", line)]
     url = f"http://127.0.0.1:{port}{path}"
     command = [program("h2load"), f"-n{times}", f"-c{VISITORS}", "-m10", *fields, url]
     said = subprocess.run(command, capture_output=True, check=True, text=True).stdout

@@ -402,9 +402,7 @@ async def large(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     quiet = await Probe(trio.listener_ports[other]).during(asyncio.sleep(5.0))
     table.note(trio, "slowest answer at rest (noise of the client)", quiet, "ms")
     took = time.monotonic()
-    stall = await Probe(trio.listener_ports[other]).during(
-        asyncio.to_thread(add_backends, trio, leader)
-    )
+    stall = await Probe(trio.listener_ports[other]).during(asyncio.to_thread(add_backends, trio, leader))
     table.note(trio, f"{BACKENDS:,} added by one reload", time.monotonic() - took, "s")
     table.note(trio, "slowest answer elsewhere meanwhile", stall, "ms", aim=5)
     for what, upstream in (("beside", "app"), ("among", "big")):
@@ -474,9 +472,7 @@ async def several(
             asked = trio.write(next(NUMBERS))
             if upstream == "big":
                 body = b'{"weight":%d}' % (number % 100 + 2)
-                asked = request(
-                    "PUT", f"/v1/upstreams/big/backends/10.8.0.{number % 250 + 1}:80", body
-                )
+                asked = request("PUT", f"/v1/upstreams/big/backends/10.8.0.{number % 250 + 1}:80", body)
             status, said = await connection.ask(asked)
             if status not in (200, 201):
                 raise BenchError(f"{trio.name} answered {status}: {said[:300]!r}")

@@ -213,9 +213,7 @@ def family(root: int) -> list[int]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):
-                children.setdefault(int(stat_fields(int(entry.name))[1]), []).append(
-                    int(entry.name)
-                )
+                children.setdefault(int(stat_fields(int(entry.name))[1]), []).append(int(entry.name))
     found, left = [], [root]
     while left:
         pid = left.pop()
@@ -317,10 +315,7 @@ def put_under_load(proxy: Proxy, command: list[str], seconds: int) -> tuple[byte
     assert proxy.process is not None
     before = cpu_seconds(proxy.process.pid)
     done = subprocess.run(
-        ["taskset", "-c", str(LOAD_CORE), *command],
-        capture_output=True,
-        check=True,
-        timeout=seconds + 30,
+        ["taskset", "-c", str(LOAD_CORE), *command], capture_output=True, check=True, timeout=seconds + 30
     )
     spent = cpu_seconds(proxy.process.pid) - before
     if proxy.process.poll() is not None:
@@ -341,9 +336,7 @@ def forget_connections() -> None:
         subprocess.run(flush, check=False, stderr=subprocess.DEVNULL)
 
 
-def load(
-    proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0
-) -> Turn:
+def load(proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0) -> Turn:
     """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
     if size in HANDSHAKES:
@@ -363,9 +356,7 @@ def load(
     return press(proxy, port, script, CONNECTIONS, seconds)
 
 
-def press(
-    proxy: Proxy, port: int, script: Path, connections: int, seconds: int, octets: int = 0
-) -> Turn:
+def press(proxy: Proxy, port: int, script: Path, connections: int, seconds: int, octets: int = 0) -> Turn:
     """Run a wrk script. If `octets` is given, that many bytes count as one request."""
     url = f"{proxy.scheme}://127.0.0.1:{port}/"
     wrk = [program("wrk"), "-t1", f"-c{connections}", f"-d{seconds}s", "-s", str(script), url]
@@ -430,8 +421,7 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
         f"Median of {arguments.rounds} rounds in turn, {arguments.seconds} s each; "
         f"wrk, {CONNECTIONS} connections, {kind}; access logs and keep-alive on for all.",
         "",
-        "| body | proxy | CPU µs/request | x nginx | x HAProxy | requests/s | p99 ms "
-        "| core 0 busy |",
+        "| body | proxy | CPU µs/request | x nginx | x HAProxy | requests/s | p99 ms | core 0 busy |",
         "|---|---|---:|---:|---:|---:|---:|---:|",
     ]
     for (size, name), turns in results.items():
@@ -540,9 +530,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--vary", action="store_true", help="other header values each request")
     parser.add_argument("--tls", action="store_true", help="handshakes, 1 and 64 KiB, over TLS")
     parser.add_argument("--http2", action="store_true", help="HTTP/2 with clients, by h2load")
-    parser.add_argument(
-        "--applications", action="store_true", help="answers as applications give them"
-    )
+    parser.add_argument("--applications", action="store_true", help="answers as applications give them")
     parser.add_argument("--log", default="json", help="the format of Accord's access log")
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     parser.add_argument("--out", type=Path, help="write the table to this file too")
@@ -557,9 +545,7 @@ def parse_arguments() -> argparse.Namespace:
         arguments.size = ["1k", *STREAMS]
     if arguments.applications:
         whole = not arguments.tls and not arguments.http2
-        arguments.size = (
-            ["1k", *APPLICATIONS, *DIALOGUES] if whole else ["1k", *HEADER_BLOCKS, "mixed"]
-        )
+        arguments.size = ["1k", *APPLICATIONS, *DIALOGUES] if whole else ["1k", *HEADER_BLOCKS, "mixed"]
     return arguments
 
 
@@ -575,9 +561,7 @@ def main() -> int:
                 arguments.keep.mkdir(parents=True, exist_ok=True)
                 directory = arguments.keep.resolve()
             else:
-                directory = Path(
-                    stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-"))
-                )
+                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-")))
             results = run(arguments, directory, stack)
     except BenchError as error:
         print(f"compare: {error}", file=sys.stderr)
@@ -592,9 +576,7 @@ def main() -> int:
     return 0
 
 
-def start_backends(
-    arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitStack
-) -> list[int]:
+def start_backends(arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitStack) -> list[int]:
     """Start the backends on the load generator's core and return their ports."""
     backends = [free_port(), free_port()]
     config = directory / "backend.conf"

@@ -50,9 +50,7 @@ class Asker(threading.Thread):
     def _ask(self) -> None:
         with (
             socket.create_connection(("127.0.0.1", self._port), TIMEOUT_S) as raw,
-            self._context.wrap_socket(
-                raw, server_hostname="localhost", session=self._session
-            ) as sock,
+            self._context.wrap_socket(raw, server_hostname="localhost", session=self._session) as sock,
         ):
             self.resumed += bool(sock.session_reused)
             sock.sendall(REQUEST)

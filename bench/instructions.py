@@ -99,8 +99,7 @@ def reads(requests: int, kind: str, *, vary: bool) -> Iterator[bytes]:
     for first in range(0, requests, STREAMS):
         numbers = range(first, first + STREAMS)
         yield b"".join(
-            frame(1, 5, 2 * each + 1, encoder.encode(fields_in(header_blocks[each])))
-            for each in numbers
+            frame(1, 5, 2 * each + 1, encoder.encode(fields_in(header_blocks[each]))) for each in numbers
         )
 
 
@@ -124,9 +123,7 @@ def carry(raw: list[bytes], kind: str) -> None:
     http2 = kind == "http2"
     loop = asyncio.new_event_loop()
     memory, tables = create_memory(), create_tables(64)
-    server = ProxyServer(
-        loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table
-    )
+    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
     plans = WorkerConfig(
         node="bench",
         via="lb-00000000",
@@ -192,10 +189,7 @@ def count(kinds: Iterable[str]) -> Iterator[int]:
     words = [sys.executable, __file__, "--carry", "--only", *kinds]
     valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={os.devnull}"]
     done = subprocess.run(
-        [*valgrind, *words],
-        env={**os.environ, "PYTHONHASHSEED": "0"},
-        capture_output=True,
-        check=False,
+        [*valgrind, *words], env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, check=False
     )
     if done.returncode:
         sys.exit(done.stderr.decode())

@@ -52,11 +52,7 @@ ARRIVED: dict[str, tuple[str, float]] = {}  # Keyed by path, which is unique per
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
 READER = {
     "rules": [
-        {
-            "apiGroups": ["discovery.k8s.io"],
-            "resources": ["endpointslices"],
-            "verbs": ["list", "watch"],
-        }
+        {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]}
     ]
 }
 
@@ -96,9 +92,7 @@ class Cluster:
         self.url = f"https://{self._host}:{api}"
         directory = self._directory
         subprocess.run(  # noqa: ASYNC221
-            ["openssl", "genrsa", "-out", directory / "sa.key", "2048"],
-            check=True,
-            capture_output=True,
+            ["openssl", "genrsa", "-out", directory / "sa.key", "2048"], check=True, capture_output=True
         )
         (directory / "tokens.csv").write_text("all,all,1,system:masters\nreader,reader,2\n")
         (directory / "token").write_text("reader")
@@ -121,17 +115,13 @@ class Cluster:
             "--endpoint-reconciler-type=none",
         )  # fmt: skip
         self._session = aiohttp.ClientSession(
-            self.url,
-            headers={"Authorization": "Bearer all"},
-            connector=aiohttp.TCPConnector(ssl=False),
+            self.url, headers={"Authorization": "Bearer all"}, connector=aiohttp.TCPConnector(ssl=False)
         )
         await self.until_ready()
         config = {
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [
-                {"name": "c", "cluster": {"server": self.url, "insecure-skip-tls-verify": True}}
-            ],
+            "clusters": [{"name": "c", "cluster": {"server": self.url, "insecure-skip-tls-verify": True}}],
             "users": [{"name": "u", "user": {"token": "all"}}],
             "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
             "current-context": "x",
@@ -154,9 +144,7 @@ class Cluster:
                 async with self._session.get("/readyz") as response:
                     if response.status == 200:
                         break
-            assert time.monotonic() < end, (self._directory / "kube-apiserver.log").read_text()[
-                -2000:
-            ]
+            assert time.monotonic() < end, (self._directory / "kube-apiserver.log").read_text()[-2000:]
             await asyncio.sleep(0.2)
 
     async def __aexit__(self, *_: object) -> None:
@@ -186,9 +174,7 @@ class Cluster:
         if isinstance(body, str):
             kind = "application/yaml"
         headers = {"Content-Type": kind}
-        async with self._session.request(
-            method, path, data=sent, headers=headers, params=query
-        ) as answer:
+        async with self._session.request(method, path, data=sent, headers=headers, params=query) as answer:
             said = await answer.json()
             assert answer.status < 300, said
             return said
@@ -213,11 +199,7 @@ class Pod:
         self._server = await asyncio.start_server(self._serve, self.address, PORT)
         self._open: set[asyncio.StreamWriter] = set()
         self._ended = False
-        container = {
-            "name": "web",
-            "image": "none",
-            "ports": [{"name": "http", "containerPort": PORT}],
-        }
+        container = {"name": "web", "image": "none", "ports": [{"name": "http", "containerPort": PORT}]}
         pod = {
             "metadata": {"name": self.name, "labels": {"app": "web"}},
             "spec": {"containers": [container], "nodeName": "n1"},
@@ -225,9 +207,7 @@ class Pod:
         await self.cluster.ask("POST", "/api/v1/namespaces/shop/pods", pod)
         ready = {"type": "Ready", "status": "True"}
         status = {"phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}]}
-        await self.cluster.ask(
-            "PATCH", f"{self.path}/status", {"status": {**status, "conditions": [ready]}}
-        )
+        await self.cluster.ask("PATCH", f"{self.path}/status", {"status": {**status, "conditions": [ready]}})
 
     async def end(self, pre_stop: float) -> None:
         """Delete the pod, keep serving for `pre_stop` seconds, then shut down."""
@@ -421,15 +401,10 @@ async def rest(cluster: Cluster, dns: DnsServer) -> None:
     for number in range(SERVICES):
         row = {"conditions": {"ready": True}}
         made = {
-            "metadata": {
-                "name": f"s{number}",
-                "labels": {"kubernetes.io/service-name": f"s{number}"},
-            },
+            "metadata": {"name": f"s{number}", "labels": {"kubernetes.io/service-name": f"s{number}"}},
             "addressType": "IPv4",
             "ports": [{"name": "http", "port": 80}],
-            "endpoints": [
-                {**row, "addresses": [f"10.78.{number}.{at + 1}"]} for at in range(ENDPOINTS)
-            ],
+            "endpoints": [{**row, "addresses": [f"10.78.{number}.{at + 1}"]} for at in range(ENDPOINTS)],
         }
         await cluster.ask("POST", SLICES.format("many"), made)
         texts.append(f'[upstream.s{number}]\nbackends = ["kubernetes://many/s{number}:http"]')
@@ -527,14 +502,8 @@ async def measure(options: argparse.Namespace) -> None:
                 await cluster.ask("POST", f"{roles}/roles", {"metadata": {"name": "lb"}, **READER})
                 binding = {
                     "metadata": {"name": "lb"},
-                    "roleRef": {
-                        "apiGroup": "rbac.authorization.k8s.io",
-                        "kind": "Role",
-                        "name": "lb",
-                    },
-                    "subjects": [
-                        {"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "reader"}
-                    ],
+                    "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "lb"},
+                    "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "reader"}],
                 }
                 await cluster.ask("POST", f"{roles}/rolebindings", binding)
             await cluster.ask("POST", "/api/v1/nodes", {"metadata": {"name": "n1"}})

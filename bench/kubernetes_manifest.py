@@ -104,9 +104,7 @@ class Container:
 
     def signal(self, number: int) -> None:
         """Send a signal to the container's PID 1."""
-        [first] = (
-            Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
-        )
+        [first] = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
         os.kill(int(first), number)
 
     async def get(self, path: str) -> str:
@@ -132,9 +130,7 @@ class Container:
         path = f"/api/v1/namespaces/default/serviceaccounts/{account_name}/token"
         token = await self._cluster.ask("POST", path, {"spec": {"expirationSeconds": 3607}})
         (account / "token").write_text(token["status"]["token"])
-        root = await self._cluster.ask(
-            "GET", "/api/v1/namespaces/default/configmaps/kube-root-ca.crt"
-        )
+        root = await self._cluster.ask("GET", "/api/v1/namespaces/default/configmaps/kube-root-ca.crt")
         (account / "ca.crt").write_text(root["data"]["ca.crt"])
         (account / "namespace").write_text("default")
 
@@ -166,9 +162,7 @@ class Container:
                 said[each["name"]] = fields[source["fieldRef"]["fieldPath"]]
             elif "secretKeyRef" in source:
                 at = source["secretKeyRef"]
-                secret = await self._cluster.ask(
-                    "GET", f"/api/v1/namespaces/default/secrets/{at['name']}"
-                )
+                secret = await self._cluster.ask("GET", f"/api/v1/namespaces/default/secrets/{at['name']}")
                 said[each["name"]] = base64.b64decode(secret["data"][at["key"]]).decode()
             else:
                 said[each["name"]] = each["value"]
@@ -195,14 +189,7 @@ class Container:
         command = ["lb", "run", "-c", "/etc/lb/lb.toml"]  # The image's default command.
         with (self._directory / f"{self.name}.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *words,
-                CONTAINER,
-                "pod",
-                *self._environment,
-                *command,
-                stdout=log,
-                stderr=log,
-                env=about,
+                *words, CONTAINER, "pod", *self._environment, *command, stdout=log, stderr=log, env=about
             )
         pid, link = str(self._process.pid), f"v{self.address.rpartition('.')[2]}-{self.restarts}"
         await asyncio.sleep(0.1)  # Wait until it has its own network namespace.
@@ -227,9 +214,7 @@ class Container:
             print(f"{self.name} was killed after {patience} s")
             self._process.kill()
         else:
-            print(
-                f"{self.name} ended after {time.monotonic() - began:.1f} s, status {ended.result()}"
-            )
+            print(f"{self.name} ended after {time.monotonic() - began:.1f} s, status {ended.result()}")
 
     async def _probe(self) -> None:
         """Run the manifest's probes at their configured intervals."""
@@ -240,10 +225,7 @@ class Container:
             url = f"http://{self.address}:{ports[at['port']]}{at['path']}"
             timeout = aiohttp.ClientTimeout(probe["timeoutSeconds"])
             try:
-                async with (
-                    aiohttp.ClientSession(timeout=timeout) as session,
-                    session.get(url) as said,
-                ):
+                async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url) as said:
                     return said.status < 400
             except (aiohttp.ClientError, TimeoutError, OSError):
                 return False
@@ -278,9 +260,7 @@ class Container:
         """Write the pod's status."""
         word = str(self.ready)
         kinds = ("PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready")
-        conditions = [
-            {"type": kind, "status": word if kind.endswith("Ready") else "True"} for kind in kinds
-        ]
+        conditions = [{"type": kind, "status": word if kind.endswith("Ready") else "True"} for kind in kinds]
         status = {
             "phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}],
             "conditions": [*conditions, {"type": "PodScheduled", "status": "True"}],
@@ -584,9 +564,7 @@ async def main_in_network(options: argparse.Namespace) -> None:
         async with Cluster(options.bin.resolve(), directory, HOST, controllers) as cluster:
             for each in BACKENDS:
                 await asyncio.start_server(serve, each, 8080)
-            node = {
-                "metadata": {"name": "n1", "labels": {"kubernetes.io/hostname": "n1"}},
-            }
+            node = {"metadata": {"name": "n1", "labels": {"kubernetes.io/hostname": "n1"}}}
             await cluster.ask("POST", "/api/v1/nodes", node)
             room = {"cpu": "8", "memory": "16Gi", "pods": "100"}
             status = {
@@ -611,9 +589,7 @@ async def main_in_network(options: argparse.Namespace) -> None:
                 "endpoints": [{"addresses": [each]} for each in BACKENDS],
             }
             await cluster.ask("POST", SLICES, slice_)
-            cluster.run(
-                "kube-scheduler", f"--kubeconfig={directory}/kubeconfig", "--leader-elect=false"
-            )
+            cluster.run("kube-scheduler", f"--kubeconfig={directory}/kubeconfig", "--leader-elect=false")
             await apply(cluster, options.without_volumes)
             kubelet = Kubelet(cluster, directory, dns)
             try:

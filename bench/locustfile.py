@@ -102,9 +102,7 @@ class Visit(Person):
 
     @task(5)
     def read(self) -> None:
-        with self.client.get(
-            f"{APPLICATIONS}/mixed", name="applications", catch_response=True
-        ) as response:
+        with self.client.get(f"{APPLICATIONS}/mixed", name="applications", catch_response=True) as response:
             expect(response, response.content != b"", "an empty answer")
 
     @task(1)
@@ -213,8 +211,7 @@ def check_limits(environment: Any, **_: Any) -> None:
         p99 = entry.get_response_time_percentile(0.99) or 0
         if entry.fail_ratio > FAIL_MAX:
             problems.append(
-                f"{entry.name}: {entry.fail_ratio:.2%} of requests failed;"
-                f" the limit is {FAIL_MAX:.2%}"
+                f"{entry.name}: {entry.fail_ratio:.2%} of requests failed; the limit is {FAIL_MAX:.2%}"
             )
         if p99 > P99_MS_MAX:
             problems.append(f"{entry.name}: p99 is {p99:.0f} ms; the limit is {P99_MS_MAX:.0f} ms")

@@ -143,13 +143,7 @@ http {{
 """)
     command = [program("nginx"), "-c", str(config), "-p", str(folder)]
     return Proxy(
-        "nginx",
-        command,
-        port,
-        log,
-        http2_port=http2_port,
-        tls_port=tls_port,
-        fields_port=fields_port,
+        "nginx", command, port, log, http2_port=http2_port, tls_port=tls_port, fields_port=fields_port
     )
 
 
@@ -277,15 +271,7 @@ plugins = {{ use = "headers", response = {{ set = {{ X-Served-By = "accord" }} }
 backends = [{", ".join(f'"127.0.0.1:{backend}"' for backend in backends)}]
 """)
     command = [*shlex.split(lb), "run", "-c", str(config)]
-    return Proxy(
-        name,
-        command,
-        port,
-        log,
-        ready_port=admin_port,
-        tls_port=tls_port,
-        fields_port=fields_port,
-    )
+    return Proxy(name, command, port, log, ready_port=admin_port, tls_port=tls_port, fields_port=fields_port)
 
 
 def checkout_lb() -> str:

@@ -99,9 +99,7 @@ def answer_in(data: bytes) -> tuple[bytes, bytes] | None:
     raise ValueError(f"the response has no Content-Length: {head!r}")
 
 
-def request(
-    method: str, path: str, body: bytes = b"", fields: Mapping[str, str] | None = None
-) -> bytes:
+def request(method: str, path: str, body: bytes = b"", fields: Mapping[str, str] | None = None) -> bytes:
     """Return a serialised request."""
     lines = [f"{method} {path} HTTP/1.1", "Host: 127.0.0.1"]
     if body:

@@ -46,9 +46,7 @@ def address_of(number: int, port: int) -> str:
     return f"127.1.{number // 250}.{1 + number % 250}:{port}"
 
 
-def config_of(
-    kind: str, count: int, directory: Path, ports: tuple[int, int, int], workers: int
-) -> str:
+def config_of(kind: str, count: int, directory: Path, ports: tuple[int, int, int], workers: int) -> str:
     """Return a config with many backends in one upstream, or many upstreams with one each."""
     listen, admin, backend = ports
     addresses = [address_of(number, backend) for number in range(count)]
@@ -57,8 +55,7 @@ def config_of(
     if kind == "upstreams":
         groups = {f"u{number}": [address] for number, address in enumerate(addresses)}
     upstreams = "\n".join(
-        f"[upstream.{name}]\n{check}\nbackends = {json.dumps(each)}"
-        for name, each in groups.items()
+        f"[upstream.{name}]\n{check}\nbackends = {json.dumps(each)}" for name, each in groups.items()
     )
     return f"""
 [node]
@@ -157,9 +154,7 @@ async def measure(kind: str, count: int, directory: Path, lb: str, workers: int)
             cpu = sum(map(cpu_of, family(process.pid)))
             path.write_text(text + '[route.more]\npath = "/more"\nrespond = { status = 204 }\n')
             reload, _ = await timed(admin, request("POST", "/v1/config/reload"))
-            status = await timed(
-                admin, request("GET", "/v1/status"), request("GET", "/v1/upstreams")
-            )
+            status = await timed(admin, request("GET", "/v1/status"), request("GET", "/v1/upstreams"))
             scrape = await timed(admin, request("GET", "/metrics"))
             url = f"/v1/upstreams/u0/backends/{address_of(0, port)}"
             writes = [

@@ -112,9 +112,7 @@ def measure(folder: Path, lb: str) -> None:
                     try:
                         await_answer(proxy.port)
                         waits = [
-                            longest_wait(
-                                proxy.port, threading.Thread(target=slow, args=[proxy.port])
-                            )
+                            longest_wait(proxy.port, threading.Thread(target=slow, args=[proxy.port]))
                             for slow in (upload, download)
                         ]
                     finally:

@@ -34,14 +34,7 @@ class Table:
         self._rows: dict[str, Row] = {}
 
     def note(
-        self,
-        trio: Trio,
-        what: str,
-        value: float,
-        unit: str,
-        *,
-        aim: float | None = None,
-        least: bool = False,
+        self, trio: Trio, what: str, value: float, unit: str, *, aim: float | None = None, least: bool = False
     ) -> None:
         """Record one measurement and print it immediately."""
         row = self._rows.setdefault(what, Row(what, unit, aim, {}, least))
@@ -58,10 +51,7 @@ class Table:
         lines = [f"| | aim | {' | '.join(names)} | reached |", "|---" * (len(names) + 3) + "|"]
         for row in self._rows.values():
             aim = "" if row.aim is None else f"{'≥' if row.least else '≤'} {row.aim:,g} {row.unit}"
-            values = [
-                f"{row.values[name]:,.2f} {row.unit}" if name in row.values else ""
-                for name in names
-            ]
+            values = [f"{row.values[name]:,.2f} {row.unit}" if name in row.values else "" for name in names]
             lines.append(f"| {row.what} | {aim} | {' | '.join(values)} | {row.result()} |")
         return "\n".join(lines)
 

@@ -72,11 +72,7 @@ def commands(directory: Path, backend: int, python: Path) -> dict[str, Proxy]:
     for proxy in (each for name, each in made.items() if name != "haproxy"):
         port = proxy.inside_port = free_port()
         if proxy.name == "nginx":
-            change(
-                directory / "nginx.conf",
-                "upstream app",
-                BY_NGINX.format(folder=directory, port=port),
-            )
+            change(directory / "nginx.conf", "upstream app", BY_NGINX.format(folder=directory, port=port))
         else:
             with Path(proxy.command[-1]).open("a") as file:
                 file.write(BY_ACCORD.format(folder=directory, port=port))
@@ -94,13 +90,7 @@ def start(proxy: Proxy, directory: Path) -> subprocess.Popen[bytes]:
     out = directory / f"{proxy.name}.callgrind"
     # Startup is faster without instrumentation. Each dump must be readable on its own.
     options = ["--instr-atstart=no", "--compress-strings=no"]
-    command = [
-        "valgrind",
-        "--tool=callgrind",
-        *options,
-        f"--callgrind-out-file={out}",
-        *proxy.command,
-    ]
+    command = ["valgrind", "--tool=callgrind", *options, f"--callgrind-out-file={out}", *proxy.command]
     with proxy.log.open("ab") as log, (directory / f"{proxy.name}.stderr").open("wb") as errors:
         environment = {**os.environ, **proxy.environment}
         return subprocess.Popen(command, stdout=log, stderr=errors, env=environment, cwd=directory)
@@ -169,9 +159,7 @@ def main() -> int:
     parser.add_argument("--only", default=",".join(NAMES), help=f"some of {', '.join(NAMES)}")
     parser.add_argument("--visits", default="", help="words of their names, with commas between")
     parser.add_argument("--python", type=Path, default=COMPILED, help="whose `lb` is counted")
-    parser.add_argument(
-        "--keep", type=Path, help="keep the output in this directory, for callgrind_annotate"
-    )
+    parser.add_argument("--keep", type=Path, help="keep the output in this directory, for callgrind_annotate")
     given = parser.parse_args()
     names = [name for name in NAMES if name in given.only.split(",")]
     words = given.visits.lower().split(",")

@@ -87,9 +87,7 @@ def endpoint_authority(address: str, host: str) -> str:
     authority = address.removeprefix(HTTPS)
     if host:
         authority = f"{host}:{authority.rpartition(':')[2]}"
-    if (
-        "%" in authority and "]" in authority
-    ):  # The zone of fe80::1%eth0 is valid on this machine only.
+    if "%" in authority and "]" in authority:  # The zone of fe80::1%eth0 is valid on this machine only.
         authority = authority[: authority.find("%")] + authority[authority.rfind("]") :]
     return authority.removesuffix(":443" if address.startswith(HTTPS) else ":80")
 

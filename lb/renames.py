@@ -85,10 +85,7 @@ API_PATHS: Final[Mapping[str, str]] = {
 API_PARAMETERS: Final[Mapping[str, str]] = {"here": "local", "rows": "limit"}
 
 # Files that `lb cluster cert` keeps in its CA directory.
-CA_FILES: Final[Mapping[str, str]] = {
-    "group-ca.pem": "cluster-ca.pem",
-    "group-ca.key": "cluster-ca.key",
-}
+CA_FILES: Final[Mapping[str, str]] = {"group-ca.pem": "cluster-ca.pem", "group-ca.key": "cluster-ca.key"}
 
 # Error codes, rollout states and member states: the stored spelling, and the public one.
 STORED: Final[Mapping[str, str]] = {
@@ -141,9 +138,7 @@ def new_api_path(path: str) -> str | None:
     return _rewrite_prefixes(path.split("/"), API_PATHS, "/")
 
 
-def _rewrite_prefixes(
-    given: Sequence[str], prefixes: Mapping[str, str], separator: str
-) -> str | None:
+def _rewrite_prefixes(given: Sequence[str], prefixes: Mapping[str, str], separator: str) -> str | None:
     """Apply every matching prefix in order, so that a renamed parent and child are both fixed."""
     parts = list(given)
     for old, new in prefixes.items():

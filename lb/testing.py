@@ -240,9 +240,7 @@ async def _run_hooks(
     endpoint = ""
     if local_reply is None:
         sent = _build_sent_request(req, _apply_transforms(req.transforms, body))
-        usable = [
-            each for each in source.backends if not {each, _backend_key(each)} & req.forbidden
-        ]
+        usable = [each for each in source.backends if not {each, _backend_key(each)} & req.forbidden]
         preferred = [each for each in usable if req.preferred in (each, _backend_key(each))]
         endpoint = next(iter(preferred or usable), "")
         if not endpoint:
@@ -265,14 +263,7 @@ async def _run_hooks(
 def _build_sent_request(req: Request, chunks: list[bytes]) -> Sent:
     body = b"".join(chunks) if req.new_body is None else req.new_body
     return Sent(
-        req.method,
-        req.target,
-        req.host,
-        req.headers,
-        body,
-        req.request_id,
-        req.preferred,
-        req.forbidden,
+        req.method, req.target, req.host, req.headers, body, req.request_id, req.preferred, req.forbidden
     )
 
 

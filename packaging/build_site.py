@@ -82,9 +82,7 @@ def main() -> int:
         shutil.rmtree(directory, ignore_errors=True)
     for page in sorted(DOCS.rglob("*.md")):
         stage(page)
-    (WORK / "zensical.toml").write_text(
-        f'[project]\nsite_name = "Accord"\n{navigation()}\n{SETTINGS}'
-    )
+    (WORK / "zensical.toml").write_text(f'[project]\nsite_name = "Accord"\n{navigation()}\n{SETTINGS}')
     command = [os.path.abspath(sys.argv[1]), "build", "--strict"]
     status = subprocess.run(command, cwd=WORK, check=False).returncode
     if status == 0:

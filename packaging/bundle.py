@@ -10,18 +10,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from steps import (
-    OUT,
-    ROOT,
-    WORK,
-    add,
-    digest,
-    install,
-    packed,
-    remove,
-    run,
-    version,
-)
+from steps import OUT, ROOT, WORK, add, digest, install, packed, remove, run, version
 
 PYTHON = "3.13"
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # uname -> OCI architecture
@@ -32,15 +21,7 @@ GLIBC = "2_28"
 LIBRARIES = ("libc6", "libgcc-s1", "libstdc++6")
 # Parts of the Python distribution that the daemon does not need: two thirds of its size.
 UNUSED = (
-    *(
-        "bin/[!p]*",
-        "bin/p[!y]*",
-        "bin/py[!t]*",
-        "bin/python*-config",
-        "conda-meta",
-        "etc",
-        "include",
-    ),
+    *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
     *("man", "share", "ssl/misc", "x86_64-conda*", "lib/*.a", "lib/cmake", "lib/pkgconfig"),
     *("lib/itcl*", "lib/libtcl*", "lib/libtk*", "lib/tcl*", "lib/tdbc*", "lib/thread*", "lib/tk*"),
     *("lib/libgomp*", "lib/libitm*", "lib/libpython*", "lib/libquadmath*", "lib/sqlite*"),
@@ -142,12 +123,7 @@ def image(laid_out: Path) -> Path:
     }.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
-    for name, mode in {
-        "usr/bin/lb": 0o755,
-        "etc/lb": 0o755,
-        "var/lib/lb": 0o755,
-        "tmp": 0o1777,
-    }.items():
+    for name, mode in {"usr/bin/lb": 0o755, "etc/lb": 0o755, "var/lib/lb": 0o755, "tmp": 0o1777}.items():
         if not (root / name).exists():
             (root / name).mkdir(parents=True)
         (root / name).chmod(mode)

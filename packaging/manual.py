@@ -33,9 +33,7 @@ def main() -> None:
     click.echo("\n".join(lines))
 
 
-def commands(
-    group: click.Group, context: click.Context
-) -> Iterator[tuple[click.Command, click.Context]]:
+def commands(group: click.Group, context: click.Context) -> Iterator[tuple[click.Command, click.Context]]:
     """Yield each visible leaf command with its context, depth first."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)

@@ -82,8 +82,7 @@ def prove(command: Sequence[str]) -> str:
             )
             if done.returncode:
                 sys.exit(
-                    f"lb {' '.join(words)} exited with status {done.returncode}:\n"
-                    f"{done.stdout}{done.stderr}"
+                    f"lb {' '.join(words)} exited with status {done.returncode}:\n{done.stdout}{done.stderr}"
                 )
             return done.stdout
 
@@ -135,9 +134,7 @@ def status_of(port: int, path: str) -> int:
         connection.close()
 
 
-def wait_for(
-    port: int, path: str, status: int, running: subprocess.Popen[bytes], log: Path
-) -> None:
+def wait_for(port: int, path: str, status: int, running: subprocess.Popen[bytes], log: Path) -> None:
     """Wait until `path` returns `status`. Exit with the log on a timeout or if `lb` exits."""
     end = time.monotonic() + READY_SECONDS_MAX
     while time.monotonic() < end and running.poll() is None:

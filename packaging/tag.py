@@ -20,9 +20,7 @@ def missing() -> list[str]:
     if f"\n## {final}\n" not in (ROOT / "CHANGELOG.md").read_text():
         found.append(f"CHANGELOG.md has no section {final}: add one")
     if not (ROOT / f"tests/versions/{version()}.tar.xz").exists():
-        found.append(
-            "this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record"
-        )
+        found.append("this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record")
     if fragments := [each.name for each in (ROOT / "changelog.d").glob("*.*.md")]:
         found.append(f"merge these changelog.d files into CHANGELOG.md: {', '.join(fragments)}")
     return found
@@ -30,9 +28,7 @@ def missing() -> list[str]:
 
 def git(*words: str) -> str:
     """Run git and return its stdout."""
-    return subprocess.run(
-        ["git", *words], cwd=ROOT, check=True, capture_output=True, text=True
-    ).stdout
+    return subprocess.run(["git", *words], cwd=ROOT, check=True, capture_output=True, text=True).stdout
 
 
 if __name__ == "__main__":

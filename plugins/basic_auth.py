@@ -86,15 +86,11 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         users: dict[str, Secret] = option(
             "User names and their password hashes, as an alternative to `file`.", {}
         )
-        realm: PublicText = option(
-            "Realm name that is sent in the WWW-Authenticate header.", "restricted"
-        )
+        realm: PublicText = option("Realm name that is sent in the WWW-Authenticate header.", "restricted")
         user_header: HeaderName | None = option(
             "Request header that passes the authenticated user name to the backend.", None
         )
-        strip: bool = option(
-            "Remove the Authorization header before forwarding the request.", False
-        )
+        strip: bool = option("Remove the Authorization header before forwarding the request.", False)
         allow: list[Network] = option("Client addresses or CIDR ranges that need no password.", [])
         cache_ttl: Duration = option("How long verified credentials are cached.", 300.0)
         max_concurrent: int = option("Maximum number of concurrent password checks per worker.", 2)
@@ -209,9 +205,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             check = self._running[cache_key] = _Verification(hash_, password, proof, _new_future())
             running = self._running
             check.result.add_done_callback(lambda _: running.pop(cache_key, None))
-            self._enqueue(
-                check, req.client, known=bool(verified_at) and now < verified_at + PRIORITY_TTL_S
-            )
+            self._enqueue(check, req.client, known=bool(verified_at) and now < verified_at + PRIORITY_TTL_S)
         return self._await_result(req, check, name)
 
     def _decoy_hash(self, name: bytes) -> str:
@@ -231,9 +225,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         loop = asyncio.get_running_loop()
         while self._free_threads and (check := self._queue.dequeue()) is not None:
             try:
-                done = loop.run_in_executor(
-                    self._pool, _verify_password, check.hash, check.password
-                )
+                done = loop.run_in_executor(self._pool, _verify_password, check.hash, check.password)
             except RuntimeError as error:  # The system cannot start another thread.
                 self._on_verify_error(check, error)
                 continue
@@ -332,8 +324,7 @@ def _validate_user(name: str, hash_: str, location: str) -> None:
     """Raise ValueError if a user name or hash is invalid, or the hash is too costly to verify."""
     if _NAME.fullmatch(name) is None:
         raise ValueError(
-            f"{location}: a user name must have 1 to 255 characters, without colons or"
-            " control characters"
+            f"{location}: a user name must have 1 to 255 characters, without colons or control characters"
         )
     bcrypt = _BCRYPT.fullmatch(hash_)
     if bcrypt is not None:
@@ -344,15 +335,11 @@ def _validate_user(name: str, hash_: str, location: str) -> None:
     if _APR1.fullmatch(hash_) is not None:
         return
     if _ARGON2.match(hash_) is None:
-        raise ValueError(
-            f"{location}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`"
-        )
+        raise ValueError(f"{location}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`")
     argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)
     except (argon2.exceptions.InvalidHash, ValueError):
         raise ValueError(f"{location}: the argon2 hash is incomplete") from None
     if cost.memory_cost * cost.time_cost > WORK_KIB_MAX:
-        raise ValueError(
-            f"{location}: verifying this argon2 hash would take too much memory or time"
-        )
+        raise ValueError(f"{location}: verifying this argon2 hash would take too much memory or time")

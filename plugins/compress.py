@@ -88,8 +88,7 @@ class Compress(Plugin["Compress.Config"]):
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
                     raise ValueError(
-                        f'{each} is not a valid MIME type pattern, such as "text/css", "text/*" or'
-                        ' "*+json"'
+                        f'{each} is not a valid MIME type pattern, such as "text/css", "text/*" or "*+json"'
                     )
             if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
                 raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
@@ -132,9 +131,7 @@ class Compress(Plugin["Compress.Config"]):
         headers = res.headers
         if res.status == 304:
             _weaken_304_etag(req, res)
-        if res.status in (204, 206, 304) or not self._is_compressible(
-            headers.get("content-type") or ""
-        ):
+        if res.status in (204, 206, 304) or not self._is_compressible(headers.get("content-type") or ""):
             return
         if (
             any(name in headers for name in ("content-encoding", "content-range", *DIGEST_HEADERS))
@@ -254,10 +251,7 @@ class CompressedBody:
     __slots__ = ("_compress", "_end", "_flush")
 
     def __init__(
-        self,
-        compress: Callable[[bytes], bytes],
-        flush: Callable[[], bytes] | None,
-        end: Callable[[], bytes],
+        self, compress: Callable[[bytes], bytes], flush: Callable[[], bytes] | None, end: Callable[[], bytes]
     ) -> None:
         self._compress = compress
         self._flush = flush
@@ -290,9 +284,7 @@ def _brotli_factory(level: int) -> Callable[[int | None, bool], Transform]:
     def make(length: int | None, flushed: bool) -> Transform:
         window = _window_bits(length, 10, WINDOW_BITS_MAX)
         compressor = brotli.Compressor(quality=level, lgwin=window)
-        return CompressedBody(
-            compressor.process, compressor.flush if flushed else None, compressor.finish
-        )
+        return CompressedBody(compressor.process, compressor.flush if flushed else None, compressor.finish)
 
     return make
 
@@ -307,9 +299,7 @@ def _zstd_factory(level: int) -> Callable[[int | None, bool], Transform]:
         compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
         block = zstandard.COMPRESSOBJ_FLUSH_BLOCK
         return CompressedBody(
-            compressor.compress,
-            (lambda: compressor.flush(block)) if flushed else None,
-            compressor.flush,
+            compressor.compress, (lambda: compressor.flush(block)) if flushed else None, compressor.flush
         )
 
     return make

@@ -35,34 +35,27 @@ class Cors(Plugin["Cors.Config"]):
             'Allowed origins, such as "https://a.example", "https://*.a.example" or "*".'
         )
         methods: list[str] = option(
-            "Methods that cross-origin requests may use.",
-            [*SIMPLE_METHODS, "PUT", "PATCH", "DELETE"],
+            "Methods that cross-origin requests may use.", [*SIMPLE_METHODS, "PUT", "PATCH", "DELETE"]
         )
         headers: list[HeaderName] = option(
             "Allowed request headers. If the list is empty, all requested headers are allowed.", []
         )
         expose: list[HeaderName] = option("Response headers that scripts may read.", [])
-        credentials: bool = option(
-            "Allow cross-origin requests with cookies or other credentials.", False
-        )
+        credentials: bool = option("Allow cross-origin requests with cookies or other credentials.", False)
         max_age: Duration = option("How long a browser may cache a preflight response.", 600.0)
 
         def __post_init__(self) -> None:
             if not self.origins:
-                raise ValueError(
-                    "origins must not be empty, or every cross-origin request would be rejected"
-                )
+                raise ValueError("origins must not be empty, or every cross-origin request would be rejected")
             if "*" in self.origins and len(self.origins) > 1:
                 raise ValueError('"*" already allows every origin; remove the other entries')
             if "*" in self.origins and self.credentials:
                 raise ValueError(
-                    "credentials cannot be allowed for every origin; list the origins instead"
-                    ' of "*"'
+                    'credentials cannot be allowed for every origin; list the origins instead of "*"'
                 )
             if "null" in self.origins and self.credentials:
                 raise ValueError(
-                    'the origin "null" cannot be allowed with credentials, because any page can'
-                    " use it"
+                    'the origin "null" cannot be allowed with credentials, because any page can use it'
                 )
             for method in self.methods:
                 if not _METHOD.fullmatch(method):
@@ -121,9 +114,7 @@ class Cors(Plugin["Cors.Config"]):
             headers.set("Access-Control-Expose-Headers", self._expose)
 
     def _is_allowed(self, origin: str) -> bool:
-        return self._all or (
-            len(origin) <= ORIGIN_LENGTH_MAX and self._matches_cached(origin.lower())
-        )
+        return self._all or (len(origin) <= ORIGIN_LENGTH_MAX and self._matches_cached(origin.lower()))
 
     def _matches_origin(self, origin: str) -> bool:
         if origin in self._exact:
@@ -160,6 +151,4 @@ def _validate_origin(origin: str) -> None:
             f'{origin!r} is not a valid origin; write it without a path, like "https://a.example"'
         )
     if "*" in origin and (origin.count("*") > 1 or "://*." not in origin):
-        raise ValueError(
-            f'{origin!r}: a wildcard must be the whole first label, like "https://*.a.example"'
-        )
+        raise ValueError(f'{origin!r}: a wildcard must be the whole first label, like "https://*.a.example"')

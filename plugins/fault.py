@@ -26,9 +26,7 @@ class Fault(Plugin["Fault.Config"]):
         delay_share: Share = option("Percentage of requests that are delayed.", 0.0)
         delay: Duration = option("Length of the injected delay.", 1.0)
         header: HeaderName | None = option(
-            'Affect only requests with this header. The value "abort" or "delay" forces'
-            " that fault.",
-            None,
+            'Affect only requests with this header. The value "abort" or "delay" forces that fault.', None
         )
 
         def __post_init__(self) -> None:

@@ -57,8 +57,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
 
         url: str = option("URL of the authorization service, such as http://127.0.0.1:9091/verify.")
         method: Literal["GET", "HEAD", "POST", "same"] = option(
-            'Method of the authorization request; "same" uses the method of the original request.',
-            "GET",
+            'Method of the authorization request; "same" uses the method of the original request.', "GET"
         )
         headers: list[HeaderName] = option(
             "Request headers that are sent to the authorization service.",
@@ -71,13 +70,10 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         )
         timeout: Duration = option("Maximum time to wait for the authorization service.", 2.0)
         on_failure: Literal["closed", "open"] = option(
-            'Action if the service does not respond: "closed" returns 503, "open"'
-            " allows the request.",
+            'Action if the service does not respond: "closed" returns 503, "open" allows the request.',
             "closed",
         )
-        max_concurrent: int = option(
-            "Maximum number of concurrent authorization requests per worker.", 200
-        )
+        max_concurrent: int = option("Maximum number of concurrent authorization requests per worker.", 200)
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9091/verify")
@@ -92,16 +88,12 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         """Create the HTTP client and the counters. Connections are opened on first use."""
         self._http = Web(self.config.max_concurrent, self.config.timeout)
         sent = set(self.config.headers)  # These come from the client, like Authorization.
-        self.identity_headers = tuple(
-            name for name in self.config.backend_headers if name not in sent
-        )
+        self.identity_headers = tuple(name for name in self.config.backend_headers if name not in sent)
         self._running = 0
         self._logged_at = -LOG_INTERVAL_S
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
-        self._duplicate_auth = reply(
-            400, body="400 Bad Request: more than one Authorization header\n"
-        )
+        self._duplicate_auth = reply(400, body="400 Bad Request: more than one Authorization header\n")
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
 
     def stop(self) -> None:
@@ -185,12 +177,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             self._logged_at = now
             self.ctx.log.warning(
                 "forward_auth: no response from %s, so request %s %s: %s",
-                *(
-                    self.config.url,
-                    req.request_id,
-                    "is allowed" if fail_open else "gets 503",
-                    reason,
-                ),
+                *(self.config.url, req.request_id, "is allowed" if fail_open else "gets 503", reason),
             )
         if not fail_open:
             return self._unavailable

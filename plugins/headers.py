@@ -12,17 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from lb.plugin import (
-    HeaderName,
-    Headers,
-    Plugin,
-    PublicText,
-    Request,
-    Response,
-    Secret,
-    option,
-    reply,
-)
+from lb.plugin import HeaderName, Headers, Plugin, PublicText, Request, Response, Secret, option, reply
 
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Does not match JSON objects with members.
 _VARIABLES: Final[dict[str, Callable[[Request, Response | None], str]]] = {
@@ -69,12 +59,8 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
         request: ForBackends = option(
             "Changes to request headers before they are sent to the backend.", ForBackends
         )
-        response: Changes = option(
-            "Changes to response headers before they are sent to the client.", Changes
-        )
-        errors: bool = option(
-            "Also change the headers of error responses that Accord generates.", False
-        )
+        response: Changes = option("Changes to response headers before they are sent to the client.", Changes)
+        errors: bool = option("Also change the headers of error responses that Accord generates.", False)
 
         def __post_init__(self) -> None:
             for direction, changes in (("request", self.request), ("response", self.response)):
@@ -173,8 +159,7 @@ def _compile_value(text: str) -> Value:
 
     def fill(req: Request, res: Response | None) -> str:
         return "".join(
-            _VARIABLES[piece](req, res) if index % 2 else piece
-            for index, piece in enumerate(pieces)
+            _VARIABLES[piece](req, res) if index % 2 else piece for index, piece in enumerate(pieces)
         )
 
     return fill
@@ -183,9 +168,5 @@ def _compile_value(text: str) -> Value:
 def _check_placeholders(text: str, direction: str) -> None:
     for name in _PLACEHOLDER.findall(text):
         if name not in _VARIABLES or (name == "backend" and direction == "request"):
-            known = ", ".join(
-                key for key in _VARIABLES if direction == "response" or key != "backend"
-            )
-            raise ValueError(
-                f"{{{name}}} is not a valid placeholder in a {direction}; use one of {known}"
-            )
+            known = ", ".join(key for key in _VARIABLES if direction == "response" or key != "backend")
+            raise ValueError(f"{{{name}}} is not a valid placeholder in a {direction}; use one of {known}")

@@ -113,9 +113,7 @@ class Jwt(Plugin["Jwt.Config"]):
             "Accepted issuers (iss claim). If the list is empty, any issuer is accepted.", []
         )
         audience: list[str] = option(
-            "Accepted audiences (aud claim). If the list is empty, tokens with an"
-            " audience are rejected.",
-            [],
+            "Accepted audiences (aud claim). If the list is empty, tokens with an audience are rejected.", []
         )
         leeway: Duration = option("Allowed clock skew between the issuer and Accord.", 10.0)
         require: list[str] = option("Claims that a token must contain.", ["exp"])
@@ -189,9 +187,7 @@ class Jwt(Plugin["Jwt.Config"]):
             follow(self, file, lambda: self._set_keys(self._load_key_file()), "the previous keys")
         else:
             self.ctx.spawn(self._refresh_keys(INITIAL_RETRY_S))
-            self.ctx.every(
-                config.refresh, lambda: self.ctx.spawn(self._refresh_keys(config.refresh / 2))
-            )
+            self.ctx.every(config.refresh, lambda: self.ctx.spawn(self._refresh_keys(config.refresh / 2)))
 
     def stop(self) -> None:
         """Cancel any key fetch in progress."""
@@ -311,9 +307,7 @@ class Jwt(Plugin["Jwt.Config"]):
             return claims
         raise jwt.InvalidSignatureError
 
-    def _cache_token(
-        self, cache_key: bytes, claims: dict[str, Any], values: tuple[str | None, ...]
-    ) -> None:
+    def _cache_token(self, cache_key: bytes, claims: dict[str, Any], values: tuple[str | None, ...]) -> None:
         ttl = CACHE_TTL_S
         if "exp" in claims:
             ttl = int(claims["exp"]) + self.config.leeway - datetime.now(UTC).timestamp()
@@ -341,9 +335,7 @@ class Jwt(Plugin["Jwt.Config"]):
         """
         pairs = split_cookies(req.headers.all("cookie"))
         retained = [
-            pair
-            for pair in pairs
-            if _cookie_value(pair) == token or not self._may_be_token_cookie(pair)
+            pair for pair in pairs if _cookie_value(pair) == token or not self._may_be_token_cookie(pair)
         ]
         if len(retained) < len(pairs):
             rest = ";".join(retained).strip()
@@ -424,9 +416,7 @@ def _parse_jwks(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
 def _parse_jwk(jwk: dict[str, Any], algorithms: Iterable[str]) -> Key:
     jwt = library("jwt", "PyJWT")
     kid, kind, curve = jwk.get("kid"), jwk["kty"], jwk.get("crv")
-    supported = (
-        _RSA if kind == "RSA" else {_CURVES.get(str(curve))} if kind in ("EC", "OKP") else ()
-    )
+    supported = _RSA if kind == "RSA" else {_CURVES.get(str(curve))} if kind in ("EC", "OKP") else ()
     if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]):
         supported = ()  # The key has another purpose, such as encryption.
     by_algorithm = {}
@@ -444,13 +434,9 @@ def _parse_jwk(jwk: dict[str, Any], algorithms: Iterable[str]) -> Key:
 def _parse_pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
     jwt = library("jwt", "PyJWT")
     if b"PRIVATE KEY" in content:
-        raise ValueError(
-            "the file is a private key; extract the public key with `openssl pkey -pubout`"
-        )
+        raise ValueError("the file is a private key; extract the public key with `openssl pkey -pubout`")
     if b"BEGIN CERTIFICATE" in content:
-        raise ValueError(
-            "the file is a certificate; extract its key with `openssl x509 -pubkey -noout`"
-        )
+        raise ValueError("the file is a certificate; extract its key with `openssl x509 -pubkey -noout`")
     by_algorithm = {}
     for algorithm in algorithms:
         try:

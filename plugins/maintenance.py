@@ -40,23 +40,15 @@ class Maintenance(Plugin["Maintenance.Config"]):
             " unset, maintenance mode is always on.",
             None,
         )
-        body: PublicText = option(
-            "Body of the maintenance response.", "503 Service Unavailable: back soon\n"
-        )
+        body: PublicText = option("Body of the maintenance response.", "503 Service Unavailable: back soon\n")
         page: PublicFile | None = option("Absolute path of a file to send instead of `body`.", None)
         content_type: PublicText = option(
             "Content-Type of the maintenance response.", "text/plain; charset=utf-8"
         )
-        status: int = option(
-            "Status code of the maintenance response. 503 makes crawlers retry later.", 503
-        )
+        status: int = option("Status code of the maintenance response. 503 makes crawlers retry later.", 503)
         retry_after: Duration = option("Value of the Retry-After header.", 60.0)
-        allow: list[Network] = option(
-            "Client addresses or CIDR ranges that bypass maintenance mode.", []
-        )
-        exempt_paths: list[UrlPath] = option(
-            "Path prefixes that stay available during maintenance.", []
-        )
+        allow: list[Network] = option("Client addresses or CIDR ranges that bypass maintenance mode.", [])
+        exempt_paths: list[UrlPath] = option("Path prefixes that stay available during maintenance.", [])
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:

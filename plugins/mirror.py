@@ -49,27 +49,20 @@ class Mirror(Plugin["Mirror.Config"]):
     class Config:
         """The settings of this plugin."""
 
-        url: str = option(
-            "Destination of mirrored requests: http://HOST:PORT, with an optional path prefix."
-        )
+        url: str = option("Destination of mirrored requests: http://HOST:PORT, with an optional path prefix.")
         share: Share = option("Percentage of requests to mirror.", 1.0)
         body_max: Size = option(
             "Maximum body size of a request to mirror. Larger requests are not mirrored.", 64 * 1024
         )
-        max_concurrent: int = option(
-            "Maximum number of concurrent mirrored requests per worker.", 100
-        )
+        max_concurrent: int = option("Maximum number of concurrent mirrored requests per worker.", 100)
         timeout: Duration = option("Maximum duration of a mirrored request.", 5.0)
         host: Literal["keep", "url"] = option(
-            "Whether a mirrored request uses the Host header of the original request or of `url`.",
-            "keep",
+            "Whether a mirrored request uses the Host header of the original request or of `url`.", "keep"
         )
         strip: list[HeaderName] = option(
             'Headers to remove from mirrored requests, such as "authorization" and "cookie".', []
         )
-        marker_header: HeaderName = option(
-            'Header that is set to "1" in mirrored requests.', "x-mirrored"
-        )
+        marker_header: HeaderName = option('Header that is set to "1" in mirrored requests.', "x-mirrored")
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
@@ -77,8 +70,7 @@ class Mirror(Plugin["Mirror.Config"]):
                 raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX}")
             if self.max_concurrent * self.body_max > BUFFERED_BYTES_MAX:
                 raise ValueError(
-                    "max_concurrent multiplied by body_max must be at most "
-                    f"{BUFFERED_BYTES_MAX >> 20}MiB"
+                    f"max_concurrent multiplied by body_max must be at most {BUFFERED_BYTES_MAX >> 20}MiB"
                 )
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout must be greater than 0 and at most 60s")
@@ -107,11 +99,7 @@ class Mirror(Plugin["Mirror.Config"]):
         config = self.config
         if config.share < 1.0 and self.ctx.rng.random() >= config.share:
             return
-        if (
-            req.wants_upgrade
-            or config.marker_header in req.headers
-            or not req.target.startswith("/")
-        ):
+        if req.wants_upgrade or config.marker_header in req.headers or not req.target.startswith("/"):
             return
         if (req.content_length or 0) > config.body_max:
             self._too_large()
@@ -149,9 +137,7 @@ class Mirror(Plugin["Mirror.Config"]):
 
     def _build_headers(self, req: Request) -> list[tuple[str, str]]:
         headers = [
-            (name, as_utf8(value))
-            for name, value in req.headers
-            if name.lower() not in self._stripped
+            (name, as_utf8(value)) for name, value in req.headers if name.lower() not in self._stripped
         ]
         if self.config.host == "keep" and req.host:
             headers.append(("Host", req.host))

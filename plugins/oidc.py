@@ -26,27 +26,8 @@ from urllib.parse import quote_plus, urlencode
 
 from lb.http.header_lists import remove_cookies
 from lb.http.paths import percent_decode
-from lb.plugin import (
-    Duration,
-    HeaderName,
-    Headers,
-    Plugin,
-    Reply,
-    Request,
-    Secret,
-    UrlPath,
-    option,
-    reply,
-)
-from lb.plugin.external import (
-    AUTO_HEADERS,
-    Shared,
-    Web,
-    body_of,
-    check_url,
-    claim_as_field,
-    set_or_remove,
-)
+from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, UrlPath, option, reply
+from lb.plugin.external import AUTO_HEADERS, Shared, Web, body_of, check_url, claim_as_field, set_or_remove
 
 SECRET_MIN: Final = 16
 CONCURRENT_MAX: Final = 100  # Concurrent requests to the provider, per worker.
@@ -82,18 +63,14 @@ class Oidc(Plugin["Oidc.Config"]):
     class Config:
         """The settings of this plugin."""
 
-        issuer: str = option(
-            "Issuer URL of the OpenID Connect provider, such as https://login.example.com."
-        )
+        issuer: str = option("Issuer URL of the OpenID Connect provider, such as https://login.example.com.")
         client_id: str = option("Client ID that is registered with the provider.")
         cookie_secret: list[Secret] = option(
             "Secret that signs session cookies. During rotation, list the new secret"
             " first and the old one second."
         )
         client_secret: Secret = option("Client secret. Leave it unset for a public client.", "")
-        scopes: list[str] = option(
-            "Scopes to request from the provider.", ["openid", "email", "profile"]
-        )
+        scopes: list[str] = option("Scopes to request from the provider.", ["openid", "email", "profile"])
         claims: dict[str, HeaderName] = option(
             "Claims to pass to the backend, as claim name = header name.", {}
         )
@@ -111,8 +88,7 @@ class Oidc(Plugin["Oidc.Config"]):
             check_url(self.issuer, "https://login.example.com", query=False)
             if not 1 <= len(self.cookie_secret) <= 2:
                 raise ValueError(
-                    "cookie_secret must have one secret, or two during rotation with the new"
-                    " one first"
+                    "cookie_secret must have one secret, or two during rotation with the new one first"
                 )
             if any(len(each) < SECRET_MIN for each in self.cookie_secret):
                 raise ValueError(f"a cookie_secret must have at least {SECRET_MIN} characters")
@@ -133,23 +109,17 @@ class Oidc(Plugin["Oidc.Config"]):
         # Bind the keys to the provider and the claim settings, so that a session is not valid for a
         # differently configured use. A claim that is not forwarded is stored only as far as it
         # matches `allow`, so those values are included.
-        required = {
-            name: sorted(config.allow[name]) for name in config.allow.keys() - config.claims
-        }
+        required = {name: sorted(config.allow[name]) for name in config.allow.keys() - config.claims}
         scope = [config.issuer, config.client_id, sorted(config.claims), required]
         context = json.dumps(scope, sort_keys=True).encode()
-        self._keys = [
-            hmac.digest(each.encode(), context, "sha256") for each in config.cookie_secret
-        ]
+        self._keys = [hmac.digest(each.encode(), context, "sha256") for each in config.cookie_secret]
         mac = sha256(context).hexdigest()[:8]
         self._cookie_names = {
             "http": (f"lb_session_{mac}", f"lb_login_{mac}"),
             # Browsers accept `__Host-` cookies only from this exact host, and only over TLS.
             "https": (f"__Host-lb_session_{mac}", f"__Host-lb_login_{mac}"),
         }
-        self.private_cookies = tuple(
-            name for names in self._cookie_names.values() for name in names
-        )
+        self.private_cookies = tuple(name for names in self._cookie_names.values() for name in names)
         self._http = Web(CONCURRENT_MAX, config.timeout, use_proxy_env=True)
         self._provider: Claims | None = None  # The discovery document.
         self._discovery = Shared(self._discover)
@@ -176,9 +146,7 @@ class Oidc(Plugin["Oidc.Config"]):
             if _is_navigation(req):
                 return self._with_error_page(req, self._begin_login(req, req.target))
             return reply(
-                401,
-                [_NO_STORE],
-                "This request needs a session cookie. Log in with a browser first.\n",
+                401, [_NO_STORE], "This request needs a session cookie. Log in with a browser first.\n"
             )
         if not self._is_authorized(claims):
             self._denied()
@@ -195,11 +163,7 @@ class Oidc(Plugin["Oidc.Config"]):
 
     def _is_authorized(self, claims: Claims) -> bool:
         return all(
-            any(
-                _claim_matches(value, wanted)
-                for value in _as_list(claims.get(name))
-                for wanted in allowed
-            )
+            any(_claim_matches(value, wanted) for value in _as_list(claims.get(name)) for wanted in allowed)
             for name, allowed in self.config.allow.items()
         )
 
@@ -236,12 +200,7 @@ class Oidc(Plugin["Oidc.Config"]):
         }
         location = _with_query(provider["authorization_endpoint"], params)
         return reply(
-            302,
-            [
-                ("Location", location),
-                _set_cookie_header(req, name, browser, LOGIN_TIMEOUT_S),
-                _NO_STORE,
-            ],
+            302, [("Location", location), _set_cookie_header(req, name, browser, LOGIN_TIMEOUT_S), _NO_STORE]
         )
 
     async def _finish_login(self, req: Request) -> Reply:
@@ -279,13 +238,9 @@ class Oidc(Plugin["Oidc.Config"]):
             raise LoginError(500, "Your account data is too large for a session cookie.")
         self._logins()
         name = self._cookie_names[req.scheme][0]
-        return reply(
-            302, [home, _set_cookie_header(req, name, session, self.config.session_ttl), _NO_STORE]
-        )
+        return reply(302, [home, _set_cookie_header(req, name, session, self.config.session_ttl), _NO_STORE])
 
-    async def _exchange_code(
-        self, code: str, redirect_uri: str, verifier: str, nonce: str
-    ) -> Claims:
+    async def _exchange_code(self, code: str, redirect_uri: str, verifier: str, nonce: str) -> Claims:
         """Exchange an authorization code for the claims to store in the session."""
         config, provider = self.config, self._provider or await self._discovery.result()
         form = {
@@ -295,9 +250,7 @@ class Oidc(Plugin["Oidc.Config"]):
             "code_verifier": verifier,
         }
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        auth_methods = _as_list(
-            provider.get("token_endpoint_auth_methods_supported", "client_secret_basic")
-        )
+        auth_methods = _as_list(provider.get("token_endpoint_auth_methods_supported", "client_secret_basic"))
         if config.client_secret and "client_secret_basic" in auth_methods:
             credentials = f"{quote_plus(config.client_id)}:{quote_plus(config.client_secret)}"
             headers["Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
@@ -318,9 +271,7 @@ class Oidc(Plugin["Oidc.Config"]):
         for name in config.claims:
             claim_as_field(claims.get(name))  # Fail on an invalid claim now, not on every request.
         return {
-            name: self._filter_claim(name, claims[name])
-            for name in self._stored_claims
-            if name in claims
+            name: self._filter_claim(name, claims[name]) for name in self._stored_claims if name in claims
         }
 
     def _validate_id_token(self, claims: Claims, nonce: str) -> Claims:
@@ -333,9 +284,7 @@ class Oidc(Plugin["Oidc.Config"]):
         if config.client_id not in _as_list(claims.get("aud")):
             raise ValueError("the ID token is for a different client")
         if not isinstance(claims.get("exp"), int | float) or claims["exp"] + LEEWAY_S < _now():
-            raise ValueError(
-                "the ID token has expired; check the clocks of this machine and the provider"
-            )
+            raise ValueError("the ID token has expired; check the clocks of this machine and the provider")
         if not hmac.compare_digest(str(claims.get("nonce")).encode(), nonce.encode()):
             raise ValueError("the ID token belongs to a different login attempt")
         return claims
@@ -357,9 +306,7 @@ class Oidc(Plugin["Oidc.Config"]):
         expired = _set_cookie_header(req, self._cookie_names[req.scheme][0], "", 0.0)
         if "end_session_endpoint" not in provider:
             return reply(200, [expired, _NO_STORE], "You are logged out.\n")
-        location = _with_query(
-            provider["end_session_endpoint"], {"client_id": self.config.client_id}
-        )
+        location = _with_query(provider["end_session_endpoint"], {"client_id": self.config.client_id})
         return reply(302, [("Location", location), expired, _NO_STORE])
 
     async def _with_error_page(self, req: Request, step: Awaitable[Reply]) -> Reply:
@@ -404,8 +351,7 @@ class Oidc(Plugin["Oidc.Config"]):
                 raise ValueError(f"the discovery document has no {name}")
             if not _is_secure_endpoint(found[name], issuer):
                 raise ValueError(
-                    f"{name} in the discovery document is invalid, or less secure than the"
-                    " issuer URL"
+                    f"{name} in the discovery document is invalid, or less secure than the issuer URL"
                 )
         for name in ("userinfo_endpoint", "end_session_endpoint"):
             if not _is_secure_endpoint(found.get(name), issuer):
@@ -413,9 +359,7 @@ class Oidc(Plugin["Oidc.Config"]):
         self._provider = found
         return found
 
-    async def _fetch_json(
-        self, url: str, headers: Iterable[Any] = (), form: str | None = None
-    ) -> Claims:
+    async def _fetch_json(self, url: str, headers: Iterable[Any] = (), form: str | None = None) -> Claims:
         """Request a JSON object from the provider. Failures raise one of `Web.errors`."""
         session = await self._http.session()
         async with session.request(
@@ -476,9 +420,7 @@ def _parse_query(req: Request) -> dict[str, str]:
     """Return the first value of each of the first `QUERY_FIELDS_MAX` query parameters."""
     found: dict[str, str] = {}
     for field in req.query.replace("+", " ").split("&", QUERY_FIELDS_MAX)[:QUERY_FIELDS_MAX]:
-        name, _, value = (
-            percent_decode(each).decode(errors="replace") for each in field.partition("=")
-        )
+        name, _, value = (percent_decode(each).decode(errors="replace") for each in field.partition("="))
         if value:
             found.setdefault(name, value)
     return found

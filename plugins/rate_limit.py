@@ -39,8 +39,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
 
         rate: Rate = option('Sustained request rate that is allowed per key, such as "10/s".')
         burst: int | None = option(
-            "Maximum number of requests in a burst. The default is one second of"
-            " `rate`, and at least 1.",
+            "Maximum number of requests in a burst. The default is one second of `rate`, and at least 1.",
             None,
         )
         key: str = option(
@@ -50,29 +49,22 @@ class RateLimit(Plugin["RateLimit.Config"]):
             "Whether the rate applies to each instance or to the whole cluster.", "instance"
         )
         send_headers: Literal["limited", "always"] = option(
-            "Whether RateLimit headers are sent only with 429 responses or with all responses.",
-            "limited",
+            "Whether RateLimit headers are sent only with 429 responses or with all responses.", "limited"
         )
-        allow: list[Network] = option(
-            "Client addresses or CIDR ranges that are exempt from the limit.", []
-        )
+        allow: list[Network] = option("Client addresses or CIDR ranges that are exempt from the limit.", [])
         policy: str = option("Name of this limit in the RateLimit headers.", "default")
 
         def __post_init__(self) -> None:
             if self.burst is not None and not 1 <= self.burst <= BURST_MAX:
                 raise ValueError(f"burst must be between 1 and {BURST_MAX:,}")
             if _POLICY.fullmatch(self.policy) is None:
-                raise ValueError(
-                    "policy must have 1 to 64 printable ASCII characters, without quotes"
-                )
+                raise ValueError("policy must have 1 to 64 printable ASCII characters, without quotes")
             found = _KEY.fullmatch(self.key)
             if found is None:
                 raise ValueError('key must be "client_ip", "header:NAME", "cookie:NAME" or "all"')
             name = (found[3] or "").lower()
             if found[2] == "header" and (name.startswith("x-forwarded-") or name == "x-real-ip"):
-                raise ValueError(
-                    f'clients can forge the header {name}; use key = "client_ip" instead'
-                )
+                raise ValueError(f'clients can forge the header {name}; use key = "client_ip" instead')
 
     def start(self) -> None:
         """Precompute the limit's parameters, and open the shared table."""

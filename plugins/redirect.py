@@ -32,9 +32,7 @@ class Redirect(Plugin["Redirect.Config"]):
         """The settings of this plugin."""
 
         to: PublicText | None = option(
-            "Target path or URL. It can use {scheme}, {host}, {path}, {query} and"
-            " groups such as \\1.",
-            None,
+            "Target path or URL. It can use {scheme}, {host}, {path}, {query} and groups such as \\1.", None
         )
         status: int = option("Redirect status code: 301, 302, 303, 307 or 308.", 308)
         https: bool = option("Redirect HTTP requests to the same URL with HTTPS.", False)
@@ -75,12 +73,7 @@ class Redirect(Plugin["Redirect.Config"]):
 
     def _expand_target(self, req: Request, host: str, found: re.Match[str]) -> str:
         path, _, query = req.target.partition("?")
-        values = {
-            "scheme": req.scheme,
-            "host": host,
-            "path": _collapse_leading_slashes(path),
-            "query": query,
-        }
+        values = {"scheme": req.scheme, "host": host, "path": _collapse_leading_slashes(path), "query": query}
 
         def fill(placeholder: re.Match[str]) -> str:
             return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])] or ""

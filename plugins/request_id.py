@@ -23,14 +23,11 @@ class RequestId(Plugin["RequestId.Config"]):
 
         accept: bool = option("Use the X-Request-ID that the client sent.", False)
         format: Literal["plain", "uuid", "hex"] = option(
-            'Format of generated IDs. "plain" is the format that Accord uses without this plugin.',
-            "plain",
+            'Format of generated IDs. "plain" is the format that Accord uses without this plugin.', "plain"
         )
         echo: HeaderName = option("Response header that contains the request ID.", "x-request-id")
         accept_from: list[Network] = option(
-            "Addresses or CIDR ranges whose IDs are accepted. If the list is empty, all"
-            " are accepted.",
-            [],
+            "Addresses or CIDR ranges whose IDs are accepted. If the list is empty, all are accepted.", []
         )
 
         def __post_init__(self) -> None:
@@ -39,9 +36,7 @@ class RequestId(Plugin["RequestId.Config"]):
             try:
                 reply(200, {self.echo: ""})
             except ValueError:
-                raise ValueError(
-                    f"echo: the header {self.echo} cannot be used for the request ID"
-                ) from None
+                raise ValueError(f"echo: the header {self.echo} cannot be used for the request ID") from None
 
     def start(self) -> None:
         """Install the request hook only if the settings need it."""

@@ -30,24 +30,17 @@ class Rewrite(Plugin["Rewrite.Config"]):
         to: str | None = option(
             "Replacement for the whole path and query. It can use groups such as \\1.", None
         )
-        host: str | None = option(
-            "Host header to send, if the upstream preserves the Host header.", None
-        )
+        host: str | None = option("Host header to send, if the upstream preserves the Host header.", None)
 
         def __post_init__(self) -> None:
             if (self.match is None) != (self.to is None):
                 raise ValueError("`match` and `to` must be set together")
-            if self.match is not None and (
-                self.strip_prefix is not None or self.add_prefix is not None
-            ):
+            if self.match is not None and (self.strip_prefix is not None or self.add_prefix is not None):
                 raise ValueError(
-                    "`match` cannot be combined with strip_prefix or add_prefix; remove those"
-                    " settings"
+                    "`match` cannot be combined with strip_prefix or add_prefix; remove those settings"
                 )
             if not (self.match or self.strip_prefix or self.add_prefix or self.host):
-                raise ValueError(
-                    "no rewrite is configured; set strip_prefix, add_prefix, match or host"
-                )
+                raise ValueError("no rewrite is configured; set strip_prefix, add_prefix, match or host")
             try:
                 pattern = re.compile(self.match or "")
                 pattern.sub(self.to or "", "")

@@ -50,8 +50,7 @@ class Sticky(Plugin["Sticky.Config"]):
         """The settings of this plugin."""
 
         secret: list[Secret] = option(
-            "Secret that signs the cookie. During rotation, list the new secret first"
-            " and the old one second."
+            "Secret that signs the cookie. During rotation, list the new secret first and the old one second."
         )
         cookie: PublicText = option("Name of the session affinity cookie.", "lb_sticky")
         max_age: Duration = option(
@@ -61,23 +60,17 @@ class Sticky(Plugin["Sticky.Config"]):
             "Header that carries a session ID in responses and in later requests.", "mcp-session-id"
         )
         path: UrlPath = option("Path attribute of the cookie.", "/")
-        same_site: Literal["Lax", "Strict", "None"] = option(
-            "SameSite attribute of the cookie.", "Lax"
-        )
+        same_site: Literal["Lax", "Strict", "None"] = option("SameSite attribute of the cookie.", "Lax")
 
         def __post_init__(self) -> None:
             if not 1 <= len(self.secret) <= 2:
-                raise ValueError(
-                    "secret must have one value, or two during rotation with the new one first"
-                )
+                raise ValueError("secret must have one value, or two during rotation with the new one first")
             if any(len(each) < SECRET_MIN for each in self.secret):
                 raise ValueError(f"a secret must have at least {SECRET_MIN} characters")
             if len(set(self.secret)) < len(self.secret):
                 raise ValueError("the two secrets must be different")
             if ";" in self.path:
-                raise ValueError(
-                    "path must not contain a semicolon, which would end the cookie attribute"
-                )
+                raise ValueError("path must not contain a semicolon, which would end the cookie attribute")
             if _NAME.fullmatch(self.cookie) is None:
                 raise ValueError(f"{self.cookie!r} is not a valid cookie name")
 
@@ -93,9 +86,7 @@ class Sticky(Plugin["Sticky.Config"]):
         rest = f"; Path={config.path}{age}; HttpOnly; SameSite={config.same_site}"
         self._attributes = {"http": rest, "https": f"{rest}; Secure"}
         if config.same_site == "None":
-            self._attributes["http"] = (
-                f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
-            )
+            self._attributes["http"] = f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
         self._state = f"sticky/{config.cookie}"
         self._header = config.header
         self.session_headers = (config.header,)
@@ -155,9 +146,7 @@ class Sticky(Plugin["Sticky.Config"]):
         for name, endpoint in islice(names.items(), TOKEN_CACHE_SIZE >> 1):
             for key_index in range(len(self._keys)):
                 found = key_index == 0 and name == endpoint, endpoint
-                self._by_token[req.upstream, self._make_token(key_index, req.upstream, name)] = (
-                    found
-                )
+                self._by_token[req.upstream, self._make_token(key_index, req.upstream, name)] = found
         return self._by_token.get((req.upstream, token))
 
     def _make_token(self, key_index: int, upstream: str, key: str) -> str:
@@ -178,9 +167,7 @@ def _mark_private(headers: Headers) -> None:
     words = [each.partition("=")[0].strip().lower() for each in directives]
     if "no-store" not in words and ("private" not in directives or "public" in words):
         shared = ("public", "private", "s-maxage")
-        retained = [
-            each for each, word in zip(directives, words, strict=True) if word not in shared
-        ]
+        retained = [each for each, word in zip(directives, words, strict=True) if word not in shared]
         headers.set("Cache-Control", ", ".join(["private", *retained]))
     for name in _CDN_CACHE_HEADERS:
         headers.remove(name)

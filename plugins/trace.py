@@ -57,8 +57,7 @@ class Trace(Plugin["Trace.Config"]):
         )
         sample: Share = option("Percentage of new traces to record.", 0.01)
         accept: bool = option(
-            "Continue the trace in the traceparent header of the client. If false,"
-            " always start a new trace.",
+            "Continue the trace in the traceparent header of the client. If false, always start a new trace.",
             True,
         )
         service: str = option("Value of the service.name attribute in exported spans.", "accord")
@@ -114,9 +113,7 @@ class Trace(Plugin["Trace.Config"]):
             return given
         req.headers.remove("tracestate")  # It belongs to a trace that is not continued.
         rng = self.ctx.rng
-        return TraceContext(
-            f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample
-        )
+        return TraceContext(f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample)
 
     def _record_spans(self, req: Request, result: Result) -> None:
         """Queue one span for the request and one for each attempt."""
@@ -216,9 +213,7 @@ class Trace(Plugin["Trace.Config"]):
             self._logged_at = now
             reason = str(error) or type(error).__name__
             self.ctx.log.warning(
-                "trace: cannot export spans to %s, so they are dropped: %s",
-                self.config.endpoint,
-                reason,
+                "trace: cannot export spans to %s, so they are dropped: %s", self.config.endpoint, reason
             )
 
 
@@ -249,10 +244,7 @@ def encode_span(
 def encode_attributes(values: Mapping[str, str | int]) -> list[dict[str, Any]]:
     """Encode attributes as OTLP JSON, omitting empty strings."""
     return [
-        {
-            "key": key,
-            "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": value},
-        }
+        {"key": key, "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": value}}
         for key, value in values.items()
         if value != ""
     ]

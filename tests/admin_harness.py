@@ -134,9 +134,7 @@ class Group(ClusterOperations):
         """Add a member."""
         role: Literal["voter", "learner"] = "voter" if voter else "learner"
         id_ = len(self.members) + 1
-        self.members.append(
-            MemberStatus(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live)
-        )
+        self.members.append(MemberStatus(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live))
 
     @property
     def term(self) -> int:
@@ -380,9 +378,7 @@ class FakeInstance:
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         return self.routed_revision() >= revision
 
-    async def reload(
-        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False
-    ) -> Mapping[str, Any]:
+    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Mapping[str, Any]:
         loaded = load(str(self.path), {})
         changes = diff(self.config, loaded.config)
         if not dry_run:
@@ -508,9 +504,7 @@ class AdminHarness:
         if self.unix_path:
             connection = UnixConnection(self.unix_path)
         else:
-            connection = http.client.HTTPConnection(
-                "127.0.0.1", port or self.port, timeout=PATIENCE
-            )
+            connection = http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=PATIENCE)
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:

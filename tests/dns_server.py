@@ -106,9 +106,7 @@ class DnsServer:
         elif self.old and query.edns >= 0:
             reply.set_rcode(dns.rcode.FORMERR)
         elif records := self.records.get((name, kind)):
-            reply.answer.append(
-                dns.rrset.from_text(name, self.ttl, "IN", kind, *records[: cut or None])
-            )
+            reply.answer.append(dns.rrset.from_text(name, self.ttl, "IN", kind, *records[: cut or None]))
             for record in records[: cut or None] if self.generous and kind == "SRV" else ():
                 host = record.split()[-1]
                 ips = self.records[host, "A"]

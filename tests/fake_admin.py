@@ -89,13 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         raw = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
-        asked = Asked(
-            self.command,
-            parts.path,
-            query,
-            dict(self.headers),
-            json.loads(raw) if raw else None,
-        )
+        asked = Asked(self.command, parts.path, query, dict(self.headers), json.loads(raw) if raw else None)
         status, plain = self.fake.answer(asked)
         body, content_type = _encoded(plain)
         self.send_response(status)
@@ -121,9 +115,7 @@ def _encoded(plain: Any) -> tuple[bytes, str]:
 
 
 @contextlib.contextmanager
-def fake_admin(
-    tls: ssl.SSLContext | None = None, kind: type[FakeAdmin] = FakeAdmin
-) -> Iterator[FakeAdmin]:
+def fake_admin(tls: ssl.SSLContext | None = None, kind: type[FakeAdmin] = FakeAdmin) -> Iterator[FakeAdmin]:
     """Run a fake admin API for the duration of a test."""
     fake = kind()
     handler = type("Handler", (_Handler,), {"fake": fake})

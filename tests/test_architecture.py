@@ -232,9 +232,7 @@ def layers(name: str = "layers") -> dict[str, int]:
     """Return the components listed in docs/architecture.md, each with its layer index."""
     block = re.search(rf"^```{name}\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
     assert block, f"docs/architecture.md has a list in a block named `{name}`"
-    return {
-        part: place for place, layer in enumerate(block[1].split("|")) for part in layer.split()
-    }
+    return {part: place for place, layer in enumerate(block[1].split("|")) for part in layer.split()}
 
 
 def layer_of(module: str) -> str:
@@ -265,8 +263,7 @@ def test_modules_import_only_from_lower_layers() -> None:
 def test_there_are_no_import_cycles() -> None:
     """Imports that are used only for type annotations may go both ways."""
     graph = {
-        source.module: {each.name for each in imports_of(source) if not each.typing_only}
-        & set(modules())
+        source.module: {each.name for each in imports_of(source) if not each.typing_only} & set(modules())
         for source in sources("lb")
     }
     try:
@@ -578,11 +575,7 @@ def documents() -> list[Path]:
     """Return the project's documentation pages."""
     return [
         *ROOT.glob("*.md"),
-        *(
-            path
-            for directory in ("docs", "bench", "plugins")
-            for path in (ROOT / directory).rglob("*.md")
-        ),
+        *(path for directory in ("docs", "bench", "plugins") for path in (ROOT / directory).rglob("*.md")),
     ]
 
 

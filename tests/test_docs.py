@@ -22,9 +22,7 @@ from reference import decisions
 ROOT = Path(__file__).resolve().parent.parent
 SCHEMA = jsonschema_rs.validator_for(json_schema())
 DIRECTORIES = ("docs", "bench", "plugins", "changelog.d")
-PAGES = sorted(
-    [*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))]
-)
+PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
 README_LINES_MAX = 130
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"`make ([a-z-]+)")
@@ -152,8 +150,7 @@ def test_decision_numbers_are_unique() -> None:
 
 def test_every_fault_has_tests_that_exist() -> None:
     faults = {
-        int(number)
-        for number in FAULT.findall((ROOT / "docs/explanation/failure-modes.md").read_text())
+        int(number) for number in FAULT.findall((ROOT / "docs/explanation/failure-modes.md").read_text())
     }
     lines = (ROOT / "tests/faults.txt").read_text().splitlines()[1:]
     tests = [line.split(" ", 1) for line in lines]

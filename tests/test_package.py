@@ -197,12 +197,8 @@ def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_pat
     assert said.startswith("lb ")
 
 
-@pytest.mark.parametrize(
-    "main", ["lb.supervisor", "lb.control.__main__", "lb.proxy.worker", "lb.cli.demo"]
-)
-def test_the_installed_processes_can_be_imported(
-    installed: Path, tmp_path: Path, main: str
-) -> None:
+@pytest.mark.parametrize("main", ["lb.supervisor", "lb.control.__main__", "lb.proxy.worker", "lb.cli.demo"])
+def test_the_installed_processes_can_be_imported(installed: Path, tmp_path: Path, main: str) -> None:
     run(installed / "python", "-c", f"import {main}", cwd=tmp_path)
 
 
@@ -223,8 +219,7 @@ def test_the_installed_demo_serves_and_stops_clean(installed: Path, tmp_path: Pa
         try:
             until(lambda: ask(admin, "/readyz").status == 200, "the demo is ready")
             until(
-                lambda: {ask(port).text.strip() for _ in range(6)} == {"a", "b", "c"},
-                "all three toys answer",
+                lambda: {ask(port).text.strip() for _ in range(6)} == {"a", "b", "c"}, "all three toys answer"
             )
             assert "<html" in ask(admin, "/").text
             os.killpg(demo.pid, signal.SIGINT)

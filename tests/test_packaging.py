@@ -111,16 +111,12 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
 
     def git(*words: str) -> str:
         command = ["git", *who, *words]
-        return subprocess.run(
-            command, cwd=tmp_path, check=True, capture_output=True, text=True
-        ).stdout
+        return subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, text=True).stdout
 
     def tag() -> str:
         environ = {**os.environ, "GIT_COMMITTER_NAME": "a", "GIT_COMMITTER_EMAIL": "a@example.com"}
         words = [sys.executable, str(tmp_path / "packaging/tag.py")]
-        return subprocess.run(
-            words, capture_output=True, text=True, check=False, env=environ
-        ).stderr
+        return subprocess.run(words, capture_output=True, text=True, check=False, env=environ).stderr
 
     git("init", "--quiet")
     assert "uncommitted changes" in tag()

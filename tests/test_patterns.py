@@ -102,9 +102,7 @@ def patterns_in(path: Path) -> Iterator[tuple[Pattern, set[str]]]:
         for pattern in _compiled_in(value) if not name.startswith("__") else ():
             named.add(pattern)
             yield pattern, _methods(tree, name)
-    functions = [
-        each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
-    ]
+    functions = [each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)]
     for node in {node for function in functions for node in ast.walk(function)}:
         if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("re."):
             method = ast.unparse(node.func).removeprefix("re.")
@@ -136,9 +134,7 @@ def _choices(item: tuple[Any, Any], flags: int) -> list[list[str]]:  # noqa: PLR
         return _samples(value, flags)
     if kind.endswith("_REPEAT"):
         least = max(1, min(value[0], 3))
-        return [["", *each * least, ""] for each in _samples(value[2], flags)] + [[]] * (
-            not value[0]
-        )
+        return [["", *each * least, ""] for each in _samples(value[2], flags)] + [[]] * (not value[0])
     if kind in ("ASSERT", "ASSERT_NOT"):
         return [[], *_samples(value[1], flags)]
     return [[]]
@@ -157,9 +153,7 @@ def repetitions(pattern: Pattern) -> set[tuple[str, str]]:
     """Return pairs of a prefix and a string to repeat after it."""
     found: set[tuple[str, str]] = set()
     for sample in _samples(_parser.parse(pattern.pattern, pattern.flags), pattern.flags):
-        parts = [
-            each for each in "".join(each or "\uffff" for each in sample).split("\uffff") if each
-        ]
+        parts = [each for each in "".join(each or "\uffff" for each in sample).split("\uffff") if each]
         for start in range(len(parts)):
             ends = {*range(start + 1, start + SPAN_MAX + 1), len(parts) - 1, len(parts)}
             prefix = "".join(parts[:start])
@@ -170,9 +164,7 @@ def repetitions(pattern: Pattern) -> set[tuple[str, str]]:
 # Measuring
 
 
-def _seconds(
-    pattern: Pattern, method: str, parts: tuple[str, str, str], size: int, runs: int
-) -> float:
+def _seconds(pattern: Pattern, method: str, parts: tuple[str, str, str], size: int, runs: int) -> float:
     prefix, repeated, last = parts
     text: Any = prefix + repeated * (size // len(repeated) + 1) + last
     if isinstance(pattern.pattern, bytes):

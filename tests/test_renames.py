@@ -75,9 +75,7 @@ def test_old_host_header_value(tmp_path: Path) -> None:
 def test_old_plugin_setting(tmp_path: Path, path: str, new: str) -> None:
     plugin, old = path.split(".")
 
-    assert renames.rename_message(old, new) in errors_in(
-        tmp_path, plugin_config(plugin, f'{old} = "5%"')
-    )
+    assert renames.rename_message(old, new) in errors_in(tmp_path, plugin_config(plugin, f'{old} = "5%"'))
 
 
 def test_invalid_fault_delay_is_not_mistaken_for_the_old_setting(tmp_path: Path) -> None:

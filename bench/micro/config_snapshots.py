@@ -29,12 +29,7 @@ from typing import Final
 import uvloop
 
 from lb.config.schema import Config
-from lb.ipc.config_snapshot import (
-    ConfigSnapshot,
-    SnapshotAssembler,
-    SnapshotBuilder,
-    SnapshotInputs,
-)
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.shared_table import SharedTables
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import Health
@@ -55,9 +50,7 @@ def config_of(balance: str) -> Config:
     return Config.model_validate(
         {
             "listener": {"web": {"address": "127.0.0.1:1", "upstream": "app"}},
-            "upstream": {
-                "app": {"backends": [], "balance": balance, "health": {"path": "/healthz"}}
-            },
+            "upstream": {"app": {"backends": [], "balance": balance, "health": {"path": "/healthz"}}},
         }
     )
 
@@ -79,9 +72,7 @@ def with_entries(
     backends = dict(entry.backends)
     change(backends)
     upstreams = {"app": replace(entry, backends=backends)}
-    registry = replace(
-        sources.registry, revision=sources.registry.revision + 1, upstreams=upstreams
-    )
+    registry = replace(sources.registry, revision=sources.registry.revision + 1, upstreams=upstreams)
     return replace(sources, registry=registry)
 
 
@@ -143,9 +134,7 @@ class Worker:
             for name, body in edition.parts.items()
             if before.get(name) != body
         ]
-        steps += [
-            partial(self.assembly.drop, name) for name in before.keys() - edition.parts.keys()
-        ]
+        steps += [partial(self.assembly.drop, name) for name in before.keys() - edition.parts.keys()]
         steps.append(lambda: self.commit(edition.number))
         took = []
         for step in steps:
@@ -167,9 +156,7 @@ async def measure(balance: str, what: str, count: int) -> list[float]:
     loop = asyncio.get_running_loop()
     memory = create_memory()
     tables = create_tables(64)
-    server = ProxyServer(
-        loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table
-    )
+    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
     os.close(tables)
     worker = Worker(SnapshotAssembler(), server)
     os.close(memory)
@@ -208,10 +195,7 @@ def main() -> int:
         for what, live, stall in report(balance, given.backends, given.rounds):
             bad = live > LIVE_MS or stall > (HASH_STALL_MS if balance == "hash" else STALL_MS)
             missed += bad
-            print(
-                f"{balance:16} {what:16} {live:7.2f} {stall:13.2f}{'  missed' if bad else ''}",
-                flush=True,
-            )
+            print(f"{balance:16} {what:16} {live:7.2f} {stall:13.2f}{'  missed' if bad else ''}", flush=True)
     print(f"wanted: live in {LIVE_MS:g}, no turn over {STALL_MS:g}: {missed or 'none'} missed")
     return 1 if missed else 0
 

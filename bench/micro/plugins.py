@@ -38,9 +38,7 @@ HEAD: Final = (
     b"GET /catalogue/chairs?page=2 HTTP/1.1\r\nHost: shop.example.com\r\nUser-Agent: bench\r\n"
     b"Accept: */*\r\nAccept-Encoding: gzip\r\nCookie: theme=dark\r\n\r\n"
 )
-ANSWER: Final = (
-    b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\n"
-)
+ANSWER: Final = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\n"
 
 
 class Asks(Plugin[None]):
@@ -95,9 +93,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     for live in upstream._endpoints.values():
         live.pool = doll
     lives = [
-        LoadedPlugin(
-            each(None, FakeContext()), "bench", "", meters, lambda *_: None, fail_open=False
-        )
+        LoadedPlugin(each(None, FakeContext()), "bench", "", meters, lambda *_: None, fail_open=False)
         for each in plugins
     ]
     route = RouteContext(meters, "web", None, "app", PluginChain(lives) if lives else None)
@@ -128,9 +124,7 @@ def batch_us(carry: Any) -> float:
 
 def main() -> int:
     """Measure and report whether the target is met."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--seconds", type=float, default=2.0)
     seconds = parser.parse_args().seconds
     plain = exchanges()

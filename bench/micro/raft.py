@@ -35,14 +35,7 @@ class Trio:
         conf = ConfState(frozenset(MEMBERS))
         self.logs = {number: MemoryLog() for number in MEMBERS}
         self.nodes = {
-            number: Node(
-                Config(id=number),
-                self.logs[number],
-                HardState(),
-                conf,
-                0,
-                random.Random(number),
-            )
+            number: Node(Config(id=number), self.logs[number], HardState(), conf, 0, random.Random(number))
             for number in MEMBERS
         }
         self.wires: list[Message] = []

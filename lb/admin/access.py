@@ -94,9 +94,7 @@ class AccessControl:
 
     # Dashboard sessions
 
-    @Operation(
-        "POST", "/v1/session", Permission.NOTHING, "Session", body="Token", body_required=False
-    )
+    @Operation("POST", "/v1/session", Permission.NOTHING, "Session", body="Token", body_required=False)
     async def open_session(self, request: web.Request) -> web.Response:
         """Exchange a token for a dashboard session cookie and session key."""
         # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
@@ -106,9 +104,7 @@ class AccessControl:
             return respond({"name": caller.token, "role": caller.role, "ttl": None})
         presented = body.get("token", _bearer_token(request))
         if not isinstance(presented, str) or not presented:
-            raise ApiProblem(
-                "unauthorized", "the request contains no token", 'send {"token": "..."}'
-            )
+            raise ApiProblem("unauthorized", "the request contains no token", 'send {"token": "..."}')
         token = self._verify_token(request, presented)
         cookie = self._sessions.open(token)
         who = {"name": token.name, "role": token.role, "ttl": int(SESSION_TTL_S)}
@@ -150,11 +146,7 @@ class AccessControl:
             return _caller_from_token(self._verify_token(request, presented), request)
         token = self._session_token(request, tokens)
         if token is None:
-            detail = (
-                "the session has expired"
-                if get_cookie(request)
-                else "this request requires a token"
-            )
+            detail = "the session has expired" if get_cookie(request) else "this request requires a token"
             hint = "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN"
             if not tokens:
                 detail = (
@@ -172,9 +164,7 @@ class AccessControl:
         The cookie alone is enough for `/v1/session`. Other paths also require the session key.
         """
         cookie = get_cookie(request)
-        if request.path != "/v1/session" and not self._sessions.key_matches(
-            cookie, get_session_key(request)
-        ):
+        if request.path != "/v1/session" and not self._sessions.key_matches(cookie, get_session_key(request)):
             return None
         return self._sessions.lookup_token(cookie, tokens)
 
@@ -183,9 +173,7 @@ class AccessControl:
         token = find_token(self._config().admin.tokens, presented)
         # Register tokens bypass the lockout: an agent must be able to renew its lease even just
         # after a restart, when no token is remembered as valid yet.
-        known = token is not None and (
-            token.role == "register" or self._lockout.was_valid(address, token)
-        )
+        known = token is not None and (token.role == "register" or self._lockout.was_valid(address, token))
         if not known and (seconds := self._lockout.lockout_remaining(address)):
             raise ApiProblem(
                 "too-many-attempts",

@@ -44,9 +44,7 @@ class ActionHandlers:
         self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
         self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
 
-    @Operation(
-        "POST", "/v1/config/reload", Permission.ADMIN, "Reload", params="dry_run undo force note"
-    )
+    @Operation("POST", "/v1/config/reload", Permission.ADMIN, "Reload", params="dry_run undo force note")
     async def reload(self, request: web.Request) -> web.Response:
         """Reload the config file."""
         await read_json_body(request)
@@ -104,8 +102,7 @@ class ActionHandlers:
         to = only_fields(await read_json_body(request), "to").get("to")
         if to not in FORCE_VALUES:
             raise ApiProblem(
-                "bad-request",
-                f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}',
+                "bad-request", f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}'
             )
         by = request_actor(request, self._instance)
         who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
@@ -113,14 +110,10 @@ class ActionHandlers:
         result = {"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name}
         return respond(result)
 
-    @Operation(
-        "POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202"
-    )
+    @Operation("POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202")
     async def stop(self, request: web.Request) -> web.Response:
         """Shut down this instance gracefully."""
-        drain = parse_seconds(
-            only_fields(await read_json_body(request), "drain").get("drain"), "drain"
-        )
+        drain = parse_seconds(only_fields(await read_json_body(request), "drain").get("drain"), "drain")
         status, node = self._instance.status(), self._instance.config.node
         self._log_audit("shutdown", request)
         await self._instance.stop(drain)
@@ -154,8 +147,5 @@ class ActionHandlers:
         snapshot, known = self._instance.snapshot, self._decoded
         if known is None or known[0] != snapshot.number:
             # Decoding is slow with thousands of upstreams.
-            known = self._decoded = (
-                snapshot.number,
-                await run_in_thread(lambda: decode_snapshot(snapshot)),
-            )
+            known = self._decoded = (snapshot.number, await run_in_thread(lambda: decode_snapshot(snapshot)))
         return known[1]

@@ -26,9 +26,7 @@ ALARMS: Final = (
     *("log-lost", "log-stale", "plugin-off", "unknown-proxy"),
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
-FREE_BYTES_MIN: Final = (
-    8 << 20
-)  # Free bytes in `node.data_dir` below which the disk counts as full.
+FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
 SLOW_S: Final = 0.5
 # The client-errors alarm needs this many 4xx responses since the second newest history point,
@@ -48,9 +46,7 @@ class Alarm(NamedTuple):
 class AlarmMonitor:
     """Derives alarms from the counters, the disk and the cluster status."""
 
-    def __init__(
-        self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory
-    ) -> None:
+    def __init__(self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory) -> None:
         self._instance, self._recent, self._history = instance, recent, history
         self.for_peers: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
 
@@ -60,9 +56,7 @@ class AlarmMonitor:
         """
         while True:
             cluster = self._instance.cluster.status()
-            self.for_peers = await with_counters(
-                partial(self._alarms_for_peers, cluster), self._instance
-            )
+            self.for_peers = await with_counters(partial(self._alarms_for_peers, cluster), self._instance)
             await asyncio.sleep(REFRESH_S)
 
     def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
@@ -78,11 +72,7 @@ class AlarmMonitor:
 
     def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
         """Return the alarms that are currently active."""
-        return [
-            *self._traffic_alarms(reading),
-            *self._instance_alarms(reading),
-            *_cluster_alarms(cluster),
-        ]
+        return [*self._traffic_alarms(reading), *self._instance_alarms(reading), *_cluster_alarms(cluster)]
 
     def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[dict[str, Any]]:
         return [each._asdict() for each in self.active(cluster, reading)]
@@ -104,9 +94,7 @@ class AlarmMonitor:
             yield Alarm("plugin-off", text, "requests")
         if lost := problems["log_lines_lost"]:
             reason = _describe_open_error(self._instance.config.access_log.output)
-            text = (
-                f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
-            )
+            text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
             yield Alarm("log-lost", text, "instance")
         if more := self._client_error_alarm(reading):
             yield Alarm("client-errors", more, "changes")
@@ -148,18 +136,13 @@ class AlarmMonitor:
             )
             yield Alarm("disk-full", text, "instance")
         access = self._instance.config.access_log.output
-        for path in (
-            daemon_log.unreopenable_path(),
-            access * bool(reading.total("lb_access_log_stale")),
-        ):
+        for path in (daemon_log.unreopenable_path(), access * bool(reading.total("lb_access_log_stale"))):
             if path:
                 reason = (
                     _describe_open_error(path)
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
-                yield Alarm(
-                    "log-stale", f"{reason}; until then, lines go to the rotated file", "instance"
-                )
+                yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
 
 
 def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -171,9 +154,7 @@ def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         )
         yield Alarm("disk-slow", text, "cluster")
     if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
-        text = (
-            "cluster members have different configs; see the CONFIG column of `lb cluster status`"
-        )
+        text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
         yield Alarm("configs-differ", text, "cluster")
 
 
@@ -188,6 +169,4 @@ def _is_disk_full(directory: str) -> bool:
         disk = os.statvfs(directory)
     except OSError:  # The code that uses the directory reports this error.
         return False
-    return disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN or bool(
-        disk.f_files and not disk.f_favail
-    )
+    return disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN or bool(disk.f_files and not disk.f_favail)

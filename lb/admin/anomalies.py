@@ -13,9 +13,7 @@ from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
 REQUESTS_MIN: Final = 10  # Minimum number of requests for a meaningful comparison.
-MEDIAN_FACTOR: Final = (
-    3  # Multiple of the median. Latency is bucketed, so a factor of 2 could be noise.
-)
+MEDIAN_FACTOR: Final = 3  # Multiple of the median. Latency is bucketed, so a factor of 2 could be noise.
 SLOWER_S: Final = 0.01  # Smaller latency differences are ignored.
 FAILED_MIN: Final = 5
 FAILED_FRACTION: Final = 0.01
@@ -49,12 +47,7 @@ def find_anomalies(backends: Mapping[str, BackendSample]) -> dict[str, dict[str,
     for column, anomalies in (
         (PER_S, _traffic_anomalies({key: each for key, each in backends.items() if each.weight})),
         (FAILING, _failure_anomalies(busy)),
-        (
-            P50,
-            _latency_anomalies(
-                {key: each.p50 for key, each in busy.items() if each.p50 is not None}
-            ),
-        ),
+        (P50, _latency_anomalies({key: each.p50 for key, each in busy.items() if each.p50 is not None})),
     ):
         for key, text in anomalies.items():
             found.setdefault(key, {})[column] = text
@@ -74,9 +67,7 @@ def _traffic_anomalies(backends: Mapping[str, BackendSample]) -> dict[str, str]:
             and not is_even
             and abs(each.requests - expected) >= SIGMAS * sqrt(expected)
         ):
-            found[key] = (
-                f"receives {each.requests / expected:.0%} of the requests expected for its weight"
-            )
+            found[key] = f"receives {each.requests / expected:.0%} of the requests expected for its weight"
     return found
 
 
@@ -88,8 +79,7 @@ def _failure_anomalies(backends: Mapping[str, BackendSample]) -> dict[str, str]:
     return {
         key: f"{share:.1%} of its requests fail (upstream median: {baseline:.1%})"
         for key, share in shares.items()
-        if backends[key].failed >= FAILED_MIN
-        and share >= max(FAILED_FRACTION, MEDIAN_FACTOR * baseline)
+        if backends[key].failed >= FAILED_MIN and share >= max(FAILED_FRACTION, MEDIAN_FACTOR * baseline)
     }
 
 

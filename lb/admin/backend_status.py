@@ -128,9 +128,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
             "ejected": endpoint in ejections,
             "ejection": _ejection_dict(ejections.get(endpoint)),
         }
-        for address, (endpoint, check) in zip(
-            endpoints_of(address, resolved), endpoints.items(), strict=True
-        )
+        for address, (endpoint, check) in zip(endpoints_of(address, resolved), endpoints.items(), strict=True)
     ]
 
 
@@ -138,9 +136,7 @@ def _endpoint_checks(
     instance: ControllerApi, upstream: str, address: str, resolved: Resolved
 ) -> dict[str, CheckStatus]:
     """Return the health check state of each of a backend's endpoints, by endpoint ID."""
-    default = CheckStatus(
-        Health.CHECKING if _has_health_check(instance, upstream) else Health.UNCHECKED
-    )
+    default = CheckStatus(Health.CHECKING if _has_health_check(instance, upstream) else Health.UNCHECKED)
     found = endpoint_ids_of(address, resolved)
     return {each: instance.check_status(upstream, each) or default for each in found}
 

@@ -96,11 +96,7 @@ class CacheHandlers:
         if isinstance(name, str) and name in routes:
             return name
         close = get_close_matches(str(name), routes, n=1)
-        hint = (
-            f"did you mean {close[0]}?"
-            if close
-            else f"configured routes: {', '.join(routes) or 'none'}"
-        )
+        hint = f"did you mean {close[0]}?" if close else f"configured routes: {', '.join(routes) or 'none'}"
         raise ApiProblem("not-found", f"the config has no route {str(name)[:80]}", hint)
 
 

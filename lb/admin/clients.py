@@ -61,9 +61,7 @@ class ClientHandlers:
             row["blocked"] = next((blocks[each] for each in networks if each in blocks), None)
         for client, block in blocks.items():
             shown.setdefault(client, rows.get(client) or _empty_row(client))["blocked"] = block
-        unreachable = sorted(
-            name for name, response in responses.items() if "clients" not in response
-        )
+        unreachable = sorted(name for name, response in responses.items() if "clients" not in response)
         return respond({"clients": list(shown.values()), "unreachable": unreachable})
 
     async def on_peer_query(self, _: object, __: Plain) -> Plain:
@@ -78,11 +76,7 @@ class BlockHandlers:
         self._writes = writes
 
     @Operation(
-        "PUT",
-        "/v1/clients/{client}/block",
-        Permission.WRITE,
-        "WriteResult",
-        params="for note wait key",
+        "PUT", "/v1/clients/{client}/block", Permission.WRITE, "WriteResult", params="for note wait key"
     )
     async def put(self, request: web.Request) -> web.Response:
         """Block a client temporarily: all instances return 403 for its requests."""
@@ -96,11 +90,7 @@ class BlockHandlers:
         return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
 
     @Operation(
-        "DELETE",
-        "/v1/clients/{client}/block",
-        Permission.WRITE,
-        "WriteResult",
-        params="note wait key",
+        "DELETE", "/v1/clients/{client}/block", Permission.WRITE, "WriteResult", params="note wait key"
     )
     async def delete(self, request: web.Request) -> web.Response:
         """Unblock a client."""
@@ -118,9 +108,7 @@ def parse_client(text: str) -> str:
         network = unmap_ipv4_network(ip_network(text, strict=False))
     except ValueError:
         hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem(
-            "bad-request", f"{text[:80]} is not a valid IP address or network", hint
-        ) from None
+        raise ApiProblem("bad-request", f"{text[:80]} is not a valid IP address or network", hint) from None
     if not network.prefixlen:
         raise ApiProblem(
             "bad-request",
@@ -147,10 +135,4 @@ def _format_network(network: IPv4Network | IPv6Network) -> str:
 
 
 def _empty_row(client: str) -> Plain:
-    return {
-        "client": client,
-        "requests_per_s": 0.0,
-        "failures_per_s": 0.0,
-        "connections": 0,
-        "blocked": None,
-    }
+    return {"client": client, "requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0, "blocked": None}

@@ -17,14 +17,7 @@ from aiohttp import web
 
 from lb.admin.access import is_anonymous, token_required_error
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.middleware import (
-    is_unix_socket,
-    only_fields,
-    parse_value,
-    query_flag,
-    read_json_body,
-    respond,
-)
+from lb.admin.middleware import is_unix_socket, only_fields, parse_value, query_flag, read_json_body, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers, request_actor
@@ -57,9 +50,7 @@ class ClusterHandlers:
     @Operation("GET", "/v1/cluster", Permission.READ, "Cluster")
     async def get(self, request: web.Request) -> web.Response:
         """Get the cluster's status as seen by this instance."""
-        return respond(
-            {"name": self._instance.name, **cluster_status_dict(self._instance.cluster.status())}
-        )
+        return respond({"name": self._instance.name, **cluster_status_dict(self._instance.cluster.status())})
 
     @Operation("PUT", "/v1/cluster/members/{name}", Permission.ADMIN, body="Address", params="note")
     async def put_member(self, request: web.Request) -> web.Response:
@@ -67,9 +58,7 @@ class ClusterHandlers:
         name = _parse_member_name(request.match_info["name"])
         body = only_fields(await read_json_body(request), "address")
         address = parse_value(MemberAddress(), body.get("address"), "address")
-        return await self._run_action(
-            self._instance.cluster.add_member(name, address, self._actor(request))
-        )
+        return await self._run_action(self._instance.cluster.add_member(name, address, self._actor(request)))
 
     @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
     async def delete_member(self, request: web.Request) -> web.Response:
@@ -105,9 +94,7 @@ class ClusterHandlers:
         only_fields(await read_json_body(request))
         return await self._run_action(self._instance.cluster.bootstrap(self._actor(request)))
 
-    @Operation(
-        "POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note"
-    )
+    @Operation("POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note")
     async def recover(self, request: web.Request) -> web.Response:
         """Recover from a lost quorum as a new one-member cluster; local callers only."""
         if not is_local(request):
@@ -145,16 +132,11 @@ class ClusterHandlers:
             )
         if not isinstance(password, str):
             raise ApiProblem(
-                "bad-request",
-                '"password" must be a string: the password of the user in the store\'s URL',
+                "bad-request", '"password" must be a string: the password of the user in the store\'s URL'
             )
         if to not in ("", EMBEDDED_LOG) and is_anonymous(request):
-            raise token_required_error(
-                "a migration sends the secrets in rolled-out configs to that store"
-            )
-        return await self._run_action(
-            self._instance.cluster.migrate(to, self._actor(request), password)
-        )
+            raise token_required_error("a migration sends the secrets in rolled-out configs to that store")
+        return await self._run_action(self._instance.cluster.migrate(to, self._actor(request), password))
 
     @Operation("GET", "/v1/cluster/ok-to-stop", Permission.READ, "OkToStop")
     async def ok_to_stop(self, request: web.Request) -> web.Response:
@@ -178,18 +160,11 @@ class ClusterHandlers:
         return respond(content, Content_Disposition=named)
 
     @Operation(
-        "POST",
-        "/v1/cluster/restore",
-        Permission.ADMIN,
-        "WriteResult",
-        body="Object",
-        params="note wait key",
+        "POST", "/v1/cluster/restore", Permission.ADMIN, "WriteResult", body="Object", params="note wait key"
     )
     async def restore(self, request: web.Request) -> web.Response:
         """Restore the registry from a backup, and bump the revision."""
-        content = await read_json_body(
-            request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S
-        )
+        content = await read_json_body(request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S)
         try:
             registry = await run_in_thread(lambda: registry_from_dict(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -37,10 +37,7 @@ ACCEPT_BATCH: Final = 16
 TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
 ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file descriptors.
 
-TLS_TIMEOUTS: Final = {
-    "ssl_handshake_timeout": HEADER_TIMEOUT_S,
-    "ssl_shutdown_timeout": TLS_SHUTDOWN_S,
-}
+TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
 
 log = logging.getLogger("lb.admin.http")
 
@@ -96,9 +93,7 @@ class AdminListener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                log.error(
-                    "admin: temporarily unable to accept connections: %s", error.strerror or error
-                )
+                log.error("admin: temporarily unable to accept connections: %s", error.strerror or error)
                 self._loop.remove_reader(self._sock)
                 self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting)
                 return
@@ -137,9 +132,7 @@ class AdminListener:
         context = self._tls()
         timeouts = {} if context is None else TLS_TIMEOUTS
         try:
-            await self._loop.connect_accepted_socket(
-                lambda: connection, sock, ssl=context, **timeouts
-            )
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=context, **timeouts)
         except OSError as error:  # Not TLS, a bad certificate or a timeout: a client error.
             log.debug("admin: connection closed before a request was received: %s", error)
             self.release(connection)
@@ -225,9 +218,7 @@ class AdminConnection(web.RequestHandler):
         if status >= 500:
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
-            raise ConnectionError(
-                "cannot send an error: the admin API response has already started"
-            )
+            raise ConnectionError("cannot send an error: the admin API response has already started")
         response = problem_response(ApiProblem("bad-request", "the request is not valid HTTP"))
         response.headers.update(SECURITY_HEADERS)
         response.force_close()

@@ -203,9 +203,7 @@ class ControllerApi(Protocol):
         """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
         ...
 
-    async def reload(
-        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False
-    ) -> Mapping[str, Any]:
+    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Mapping[str, Any]:
         """
         Reload the config and return the JSON data for the API response.
 

@@ -60,20 +60,12 @@ class Dashboard:
         """Get a static file of the dashboard."""
         asset = self._assets.get(request.match_info.get("file", "index.html"))
         if asset is None:
-            raise ApiProblem(
-                "not-found", f"the path {request.path} does not exist", "see /openapi.json"
-            )
-        headers = {
-            "ETag": f'"{asset.etag}"',
-            "Cache-Control": "no-cache",
-            "Vary": "Accept-Encoding",
-        }
+            raise ApiProblem("not-found", f"the path {request.path} does not exist", "see /openapi.json")
+        headers = {"ETag": f'"{asset.etag}"', "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
         if asset.etag in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)
         body = asset.body
         if "gzip" in request.headers.get("Accept-Encoding", ""):
             body = asset.gzipped
             headers["Content-Encoding"] = "gzip"
-        return web.Response(
-            body=body, headers=headers, content_type=asset.content_type, charset="utf-8"
-        )
+        return web.Response(body=body, headers=headers, content_type=asset.content_type, charset="utf-8")

@@ -148,9 +148,7 @@ class EventLog:
 class EventStream:
     """The state of one client's stream. All revisions up to `sent` have been sent."""
 
-    def __init__(
-        self, log: EventLog, sent: int, is_authorized: Callable[[], bool] = lambda: True
-    ) -> None:
+    def __init__(self, log: EventLog, sent: int, is_authorized: Callable[[], bool] = lambda: True) -> None:
         self.sent = sent
         self.is_authorized = is_authorized
         self.id = log.id
@@ -202,13 +200,9 @@ CLOSE_DETAILS = {
     ),
     "reset": "the cluster state was replaced, so this event stream cannot continue: read "
     "the current state, then resume from its revision",
-    "no-leader": (
-        "this instance has lost contact with the cluster leader and receives no new events"
-    ),
+    "no-leader": ("this instance has lost contact with the cluster leader and receives no new events"),
     "unauthorized": "the token that opened this stream was removed or no longer has read access",
-    "stopping": (
-        "this instance is shutting down: reconnect to another instance, or try again shortly"
-    ),
+    "stopping": ("this instance is shutting down: reconnect to another instance, or try again shortly"),
 }
 
 
@@ -243,16 +237,12 @@ class EventHandlers:
             for watcher in self.watchers:
                 watcher.notify()
 
-    @Operation(
-        "GET", "/v1/events", Permission.READ, "Event", media=EVENTS, params="from last_event"
-    )
+    @Operation("GET", "/v1/events", Permission.READ, "Event", media=EVENTS, params="from last_event")
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
         if len(self.watchers) >= WATCHERS_MAX:
             raise ApiProblem(
-                "busy",
-                f"the limit of {WATCHERS_MAX} open event streams is reached",
-                "try again later",
+                "busy", f"the limit of {WATCHERS_MAX} open event streams is reached", "try again later"
             )
         start = start_revision(request)
         self._require_leader()
@@ -274,11 +264,7 @@ class EventHandlers:
 
     async def _stream(self, request: web.Request, watcher: EventStream) -> web.StreamResponse:
         response = web.StreamResponse(
-            headers={
-                **SECURITY_HEADERS,
-                "Content-Type": "text/event-stream",
-                "X-Accel-Buffering": "no",
-            }
+            headers={**SECURITY_HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )
         try:
             await response.prepare(request)
@@ -348,14 +334,10 @@ class EventHandlers:
             return
         if start <= log.compacted:
             detail = (
-                f"revision {start} has been compacted; the oldest available revision is "
-                f"{log.compacted + 1}"
+                f"revision {start} has been compacted; the oldest available revision is {log.compacted + 1}"
             )
         else:
-            detail = (
-                f"revision {start} does not exist yet; the cluster state is at revision "
-                f"{log.newest}"
-            )
+            detail = f"revision {start} does not exist yet; the cluster state is at revision {log.newest}"
         raise ApiProblem(
             "compacted",
             detail,
@@ -405,9 +387,7 @@ def start_revision(request: web.Request) -> int | None:
 def _parse_revision(text: str, name: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= REVISION_DIGITS_MAX:
         return int(text)
-    raise ApiProblem(
-        "bad-request", f'"{text}" is not a revision', f"{name} must be a non-negative integer"
-    )
+    raise ApiProblem("bad-request", f'"{text}" is not a revision', f"{name} must be a non-negative integer")
 
 
 # Event encoding
@@ -459,11 +439,7 @@ def event_dict(applied: AppliedEntry) -> dict[str, Any]:
     if isinstance(command, MoveMember) and (member := registry.members.get(command.member)):
         data["member"] = member.name
     if rollout := affected_rollout(command, registry):
-        data["rollout"] = {
-            "id": rollout.id,
-            "name": rollout.name,
-            "state": public_name(rollout.stage),
-        }
+        data["rollout"] = {"id": rollout.id, "name": rollout.name, "state": public_name(rollout.stage)}
     return data
 
 

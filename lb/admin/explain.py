@@ -22,17 +22,7 @@ from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
-from lb.model import (
-    UPGRADE,
-    Endpoint,
-    Health,
-    Listener,
-    PluginUse,
-    Route,
-    State,
-    Upstream,
-    WorkerConfig,
-)
+from lb.model import UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
 from lb.plugin import Networks
 
 CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.
@@ -72,9 +62,7 @@ def decode_snapshot(snapshot: ConfigSnapshot) -> DecodedSnapshot:
     upstreams, ejections = change.upstreams or {}, change.ejections or {}
     now, blocks = wall_time(), change.blocks or {}
     blocked = Networks(client for client, until in blocks.items() if until > now)
-    return DecodedSnapshot(
-        change.config, upstreams, change.health, snapshot.revision, ejections, blocked
-    )
+    return DecodedSnapshot(change.config, upstreams, change.health, snapshot.revision, ejections, blocked)
 
 
 def parse_explain_request(body: Mapping[str, Any]) -> ExplainRequest:
@@ -83,9 +71,7 @@ def parse_explain_request(body: Mapping[str, Any]) -> ExplainRequest:
         if name not in ExplainRequest.__slots__:
             known = ", ".join(ExplainRequest.__slots__)
             raise ApiProblem(
-                "bad-request",
-                f'"{name}" is not a field of an explain request',
-                f"valid fields: {known}",
+                "bad-request", f'"{name}" is not a field of an explain request', f"valid fields: {known}"
             )
     texts = {name: body.get(name, "") for name in ("method", "url", "listener", "client")}
     for name, text in texts.items():
@@ -136,9 +122,7 @@ def explain_request(
 
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
     try:
-        path = result["path"] = router.disambiguate_path(
-            listener.name, host, path, request.method, values
-        )
+        path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
         route_args = (listener.name, host, path, request.method, values)
         result["routes"] = [
             {"name": reason.route, "matches": reason.matches, "reason": reason.reason}
@@ -178,15 +162,9 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
             assert route is not None
             assert route.respond is not None
             reason = f"route {route.name} returns a fixed response"
-            return named | {
-                "answer": "respond",
-                "status": route.respond.status,
-                "reason": reason,
-            }
+            return named | {"answer": "respond", "status": route.respond.status, "reason": reason}
         case MatchKind.METHOD_NOT_ALLOWED:
-            reason = (
-                f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"
-            )
+            reason = f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"
             return named | {"answer": "refuse", "status": 405, "reason": reason}
         case MatchKind.NOT_FOUND:
             reason = f"no route matches, and listener {listener.name} has no upstream"
@@ -195,9 +173,7 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
             if route is not None:
                 reason = f"route {route.name} is the most specific match"
             elif listener.upstream is not None:
-                reason = (
-                    f"no route matches, so the default upstream of listener {listener.name} is used"
-                )
+                reason = f"no route matches, so the default upstream of listener {listener.name} is used"
             else:
                 reason = "the config has one upstream and no routes"
             return named | {"answer": "forward", "status": None, "reason": reason}
@@ -285,9 +261,7 @@ def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> dict[str
     }
 
 
-def cache_lookup_target(
-    result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig
-) -> str:
+def cache_lookup_target(result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig) -> str:
     """Return the path and query for the cache lookup, or "" if the request bypasses the cache."""
     routes = [each for each in config.routes if each.name == result["route"] and each.cache]
     if not routes or result["answer"] != "forward" or request.method not in ("GET", "HEAD"):
@@ -351,9 +325,7 @@ def _split_url(request: ExplainRequest) -> tuple[str, int | None, str]:
     return host, port, path
 
 
-def _select_listener(
-    request: ExplainRequest, listeners: Sequence[Listener], port: int | None
-) -> Listener:
+def _select_listener(request: ExplainRequest, listeners: Sequence[Listener], port: int | None) -> Listener:
     """Select the listener: the named one, the only one, or the one on the URL's port."""
     if request.listener:
         named = [each for each in listeners if each.name == request.listener]
@@ -390,9 +362,7 @@ def _pick_split_upstream(route: Route, request: ExplainRequest) -> str | None:
     if kind == "header":
         key = ",".join(value for header, value in given if header == name)
     elif kind == "cookie":
-        key = next(
-            (_cookie_value(value, name) for header, value in given if header == "cookie"), ""
-        )
+        key = next((_cookie_value(value, name) for header, value in given if header == "cookie"), "")
     key = key or request.client
     return pick_split_upstream(route, key.encode("latin-1", "replace")) if key else None
 

@@ -58,9 +58,7 @@ def _find_file(route: Route, name: str | None, private: tuple[str, ...]) -> tupl
     reason = ""
     for full in (name + INDEX,) if is_directory else (name, f"{name}/{INDEX}", name + HTML_SUFFIX):
         try:
-            found = open_beneath(
-                files.folder, full, links=files.links, public=files.public, private=private
-            )
+            found = open_beneath(files.folder, full, links=files.links, public=files.public, private=private)
         except OSError as error:
             reason = reason or describe_read_error(error)
         else:
@@ -70,9 +68,7 @@ def _find_file(route: Route, name: str | None, private: tuple[str, ...]) -> tupl
     return reason, "", ""
 
 
-def _explain_file_result(
-    result: Mapping[str, Any], route: Route, name: str, missing: str
-) -> dict[str, Any]:
+def _explain_file_result(result: Mapping[str, Any], route: Route, name: str, missing: str) -> dict[str, Any]:
     files = route.files
     assert files is not None, "internal error: the route serves no files"
     if result["method"] not in ("GET", "HEAD"):

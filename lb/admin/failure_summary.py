@@ -45,9 +45,7 @@ def format_failures(
     if more := sum(kinds[kind].total() for kind in worst[KINDS_MAX:]):
         parts.append(f"{more} other")
     line = f"{total.total()} of {max(requests, total.total())} recent requests failed: "
-    line += ", ".join(parts) + (
-        f", all{_format_locations(total, names, attempts)}" if shared else ""
-    )
+    line += ", ".join(parts) + (f", all{_format_locations(total, names, attempts)}" if shared else "")
     if stale:
         methods = ", ".join(f"{count} {method}" for method, count in stale.most_common())
         who = " and ".join(names[backend] for backend, _ in kinds[STALE].most_common(BACKENDS_MAX))
@@ -68,17 +66,13 @@ def _display_names(backends: Mapping[BackendKey, int]) -> dict[BackendKey, str]:
 
 
 def _format_locations(
-    backends: Counter[BackendKey],
-    names: Mapping[BackendKey, str],
-    attempts: Mapping[BackendKey, int],
+    backends: Counter[BackendKey], names: Mapping[BackendKey, str], attempts: Mapping[BackendKey, int]
 ) -> str:
     """Return " at ..." listing the backends, or the upstream if no backend was tried."""
     parts = []
     for backend, count in backends.most_common(BACKENDS_MAX):
         if backend[1]:
-            parts.append(
-                f"{names[backend]} ({count} of its {max(count, attempts.get(backend, 0))})"
-            )
+            parts.append(f"{names[backend]} ({count} of its {max(count, attempts.get(backend, 0))})")
         elif backend[0]:
             parts.append(f"upstream {backend[0]}")
     if not parts:

@@ -128,11 +128,7 @@ class LockHandlers:
         )
         deadline = self._clock() + command.wait
         lock = await self._acquire(request, command)
-        while (
-            lock is None
-            and self._clock() < deadline - REQUEUE_MIN_S
-            and not self._is_aborted(request)
-        ):
+        while lock is None and self._clock() < deadline - REQUEUE_MIN_S and not self._is_aborted(request):
             # The lock was granted while this machine was paused and has been lost since, so queue
             # again.
             left = max(deadline - self._clock(), 0.0)
@@ -218,9 +214,7 @@ class LockHandlers:
     def _is_aborted(self, request: web.Request) -> bool:
         """Return whether the client has disconnected or this instance is shutting down."""
         connection = request.protocol
-        assert isinstance(connection, AdminConnection), (
-            "internal error: the request has no admin connection"
-        )
+        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
         return connection.disconnected.done() or self._stopping
 
     async def _wait_in_queue(self, request: web.Request, command: AcquireLock) -> bool:
@@ -236,18 +230,14 @@ class LockHandlers:
                 "try again later",
             )
         connection = request.protocol
-        assert isinstance(connection, AdminConnection), (
-            "internal error: the request has no admin connection"
-        )
+        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
         dequeued = asyncio.get_running_loop().create_future()
         waiters = self._waiters.setdefault(command.lock, {})
         waiters[dequeued] = command.request
         self._wake_waiters(self._instance.store.registry)
         try:
             await asyncio.wait(
-                {dequeued, connection.disconnected},
-                timeout=command.wait,
-                return_when=asyncio.FIRST_COMPLETED,
+                {dequeued, connection.disconnected}, timeout=command.wait, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
             del waiters[dequeued]
@@ -295,9 +285,7 @@ class LockHandlers:
     def _wait_failed_error(self, command: AcquireLock) -> ApiProblem:
         if self._stopping:
             return ApiProblem(
-                "busy",
-                "this instance is shutting down",
-                "use another instance, or try again shortly",
+                "busy", "this instance is shutting down", "use another instance, or try again shortly"
             )
         lock = self._instance.store.registry.locks.get(command.lock)
         return ApiProblem(
@@ -325,11 +313,7 @@ def boot_clock() -> float:
 
 def lock_dict(name: str, lock: Lock) -> Plain:
     """Return a lock in the admin API's JSON format."""
-    return {
-        "name": name,
-        **holder_dict(lock),
-        "waiting": [_requester_dict(each) for each in lock.waiting],
-    }
+    return {"name": name, **holder_dict(lock), "waiting": [_requester_dict(each) for each in lock.waiting]}
 
 
 def holder_dict(lock: Lock) -> Plain:

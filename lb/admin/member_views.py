@@ -62,8 +62,7 @@ class MemberApi:
             case _:
                 raise ApiProblem(
                     "bad-request",
-                    "a request to wait for a change must specify a revision and a timeout in"
-                    " seconds",
+                    "a request to wait for a change must specify a revision and a timeout in seconds",
                 )
 
     async def get_view(self, _: object, params: Plain) -> Plain:
@@ -133,9 +132,7 @@ def config_hash(config: Config, directory: str = "") -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:HASH_LENGTH]
 
 
-def _upstream_view(
-    instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]
-) -> Plain:
+def _upstream_view(instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]) -> Plain:
     return {
         key: {
             **_health_dict(backend_status(instance, upstream, backend)),
@@ -185,9 +182,7 @@ async def abort_on_all_members(instance: ControllerApi, upstream: str, key: str)
     await query_members(instance, "cut", params, ABORT_WAIT_S + VIEW_TIMEOUT_S)
 
 
-async def members_using_upstream(
-    instance: ControllerApi, upstream: str, *, force: bool
-) -> tuple[str, ...]:
+async def members_using_upstream(instance: ControllerApi, upstream: str, *, force: bool) -> tuple[str, ...]:
     """
     Return the members whose config lists `upstream`.
 
@@ -210,7 +205,4 @@ async def query_members(
     responses = {name: from_peer_fields(method, result) for name, result in results.items()}
     members = [each.name for each in instance.cluster.status().members if each.name != own]
     no_response = {"error": "not responding"}
-    return {
-        name: responses.get(name, no_response)
-        for name in (*members, *(responses.keys() - set(members)))
-    }
+    return {name: responses.get(name, no_response) for name in (*members, *(responses.keys() - set(members)))}

@@ -58,21 +58,16 @@ def _config_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
     yield make_family("lb_config_last_reload_success", [({}, status.error is None)])
     yield make_family("lb_config_last_reload_timestamp_seconds", [({}, status.reloaded)])
     yield make_family(
-        "lb_config_reloads_total",
-        [({"result": result}, count) for result, count in status.reloads.items()],
+        "lb_config_reloads_total", [({"result": result}, count) for result, count in status.reloads.items()]
     )
-    yield make_family(
-        "lb_config_on_disk",
-        [({"state": state}, state == on_disk) for state in ON_DISK],
-    )
+    yield make_family("lb_config_on_disk", [({"state": state}, state == on_disk) for state in ON_DISK])
 
 
 def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
     workers = status.workers
     yield make_family("lb_worker_up", [({"worker": str(each.slot)}, each.up) for each in workers])
     yield make_family(
-        "lb_worker_restarts_total",
-        [({"worker": str(each.slot)}, each.restarts) for each in workers],
+        "lb_worker_restarts_total", [({"worker": str(each.slot)}, each.restarts) for each in workers]
     )
     yield from worker_metrics({str(each.slot): each.pid for each in workers if each.up})
 
@@ -89,12 +84,9 @@ def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
                 end = each["expires"], each["expires"] - each["starts"]
                 expiries[key] = min(end, expiries.get(key, end))
             refused[key] = refused.get(key, False) or each["error"] is not None
-    for number, name in enumerate(
-        ("lb_tls_cert_expiry_timestamp_seconds", "lb_tls_cert_lifetime_seconds")
-    ):
+    for number, name in enumerate(("lb_tls_cert_expiry_timestamp_seconds", "lb_tls_cert_lifetime_seconds")):
         yield make_family(
-            name,
-            [({"listener": key[0], "names": key[1]}, end[number]) for key, end in expiries.items()],
+            name, [({"listener": key[0], "names": key[1]}, end[number]) for key, end in expiries.items()]
         )
     yield make_family(
         "lb_tls_cert_error",
@@ -103,9 +95,7 @@ def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
 
 
 def _cluster_metrics(status: ClusterStatus) -> Iterator[RenderedFamily]:
-    yield make_family(
-        "lb_cluster_role", [({"role": role}, role == status.role) for role in get_args(Role)]
-    )
+    yield make_family("lb_cluster_role", [({"role": role}, role == status.role) for role in get_args(Role)])
     yield make_family("lb_cluster_quorum", [({}, status.quorum)])
     yield make_family("lb_cluster_term", [({}, status.term)])
     yield make_family("lb_cluster_commit_index", [({}, status.commit)])
@@ -142,8 +132,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
             found["ejected"].append((labels, status.ejected))
             found["weight"].append((labels, backend.weight))
             found["state"] += [
-                (f'{first},state="{each.value}",upstream={rest}', backend.state is each)
-                for each in State
+                (f'{first},state="{each.value}",upstream={rest}', backend.state is each) for each in State
             ]
             found["health"] += [
                 (f'{first},health="{each.value}",upstream={rest}', status.health == each.value)
@@ -151,10 +140,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
             ]
             if status.last_check is not None:
                 counts = ("ok", status.passed), ("failed", status.failed)
-                checks += [
-                    (f'{first},result="{result}",upstream={rest}', count)
-                    for result, count in counts
-                ]
+                checks += [(f'{first},result="{result}",upstream={rest}', count) for result, count in counts]
                 durations.append((labels, float(status.last_check["ms"]) / 1000))
     for name, samples in found.items():
         yield make_family(f"lb_backend_{name}", samples)
@@ -193,9 +179,7 @@ class ProbeHandlers:
             return respond({"ready": False, "reason": unready}, 503)
         return respond({"ready": True})
 
-    def _alarm_metrics(
-        self, cluster: ClusterStatus, reading: MetricsSnapshot
-    ) -> Iterator[RenderedFamily]:
+    def _alarm_metrics(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> Iterator[RenderedFamily]:
         now = {each.alarm for each in self._alarms.active(cluster, reading)}
         yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
 
@@ -207,9 +191,7 @@ class ProbeHandlers:
         if (
             task is None
         ):  # Concurrent scrapes share one task, because `admin.probe_address` is unauthenticated.
-            task = asyncio.get_running_loop().create_task(
-                self._render_metrics(OPENMETRICS * openmetrics)
-            )
+            task = asyncio.get_running_loop().create_task(self._render_metrics(OPENMETRICS * openmetrics))
             self._scrapes[openmetrics] = task
             task.add_done_callback(lambda _: self._scrapes.pop(openmetrics))
         text, content_type = await asyncio.shield(task)
@@ -220,9 +202,7 @@ class ProbeHandlers:
         cluster = instance.cluster.status()
 
         def render(reading: MetricsSnapshot) -> tuple[bytes, str]:
-            own = chain(
-                controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading)
-            )
+            own = chain(controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading))
             return render_metrics(reading, chain(own, backend_metrics(instance)), accept)
 
         return await with_counters(render, instance)

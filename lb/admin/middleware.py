@@ -146,16 +146,11 @@ def as_problem(error: AccordError) -> ApiProblem:
         case NotStored():
             return ApiProblem("not-applied", error.message, error.hint)
         case UnknownOutcome():
-            hint = (
-                error.hint
-                or "retry with the same idempotency_key; the change will not be applied twice"
-            )
+            hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
             code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
-            return ApiProblem(
-                code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint
-            )
+            return ApiProblem(code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint)
 
 
 def browser_guard(hosts: Callable[[], Collection[str]]) -> Any:
@@ -271,9 +266,7 @@ def only_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
     """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
     for name in body:
         if name not in names:
-            hint = (
-                f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
-            )
+            hint = f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
             raise ApiProblem("bad-request", f'unknown field "{name}"', hint)
     return body
 
@@ -300,9 +293,7 @@ def query_flag(request: web.Request, name: str) -> bool:
         return False
     if value in ("", "1", "true", "yes"):
         return True
-    raise ApiProblem(
-        "bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false"
-    )
+    raise ApiProblem("bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false")
 
 
 def is_proxied(request: web.Request) -> bool:
@@ -344,9 +335,7 @@ def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiPr
     match error.status:
         case 404:
             return ApiProblem(
-                "not-found",
-                f"the path {request.path} does not exist",
-                "see /openapi.json at admin.address",
+                "not-found", f"the path {request.path} does not exist", "see /openapi.json at admin.address"
             )
         case 405:
             allow = error.headers.get("Allow", "")
@@ -354,8 +343,6 @@ def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiPr
                 "method-not-allowed", f"{request.path} does not support {request.method}", allow
             )
         case 413:
-            return ApiProblem(
-                "too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes"
-            )
+            return ApiProblem("too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes")
         case _:
             return ApiProblem("bad-request", f"{request.method} {request.path}: {error.reason}")

@@ -24,9 +24,7 @@ def build_openapi(operations: Iterable[Operation]) -> Json:
         "info": {
             "title": "Accord admin API",
             "version": __version__,
-            "description": (
-                "Errors are RFC 9457 problem details; the `code` field identifies the error."
-            ),
+            "description": ("Errors are RFC 9457 problem details; the `code` field identifies the error."),
         },
         "servers": [{"url": "http://127.0.0.1:9900", "description": "The default `admin.address`"}],
         "paths": paths,
@@ -103,12 +101,8 @@ PARAMETERS: dict[str, Json] = {
         "for", "Revert the change automatically after this duration, such as `30m`.", DURATION
     ),
     "local": _query_param("local", "Purge on this instance only. This works without a quorum."),
-    "now": _query_param(
-        "now", "Abort the backend's in-flight requests instead of letting them finish."
-    ),
-    "note": _query_param(
-        "note", "A reason for the change, which is recorded with it.", {"type": "string"}
-    ),
+    "now": _query_param("now", "Abort the backend's in-flight requests instead of letting them finish."),
+    "note": _query_param("note", "A reason for the change, which is recorded with it.", {"type": "string"}),
     "wait": _query_param(
         "wait",
         "Wait until every live member has applied the change. `behind` lists the members that "
@@ -118,9 +112,7 @@ PARAMETERS: dict[str, Json] = {
     "wait_lock": _query_param(
         "wait", "How long to wait for the lock if it is held, such as `30s`.", DURATION
     ),
-    "token": _query_param(
-        "token", "The fencing token that was returned when the lock was acquired.", COUNT
-    ),
+    "token": _query_param("token", "The fencing token that was returned when the lock was acquired.", COUNT),
     "consistent": _query_param(
         "consistent",
         "Confirm with the leader that this instance's copy of the cluster state is "
@@ -132,33 +124,24 @@ PARAMETERS: dict[str, Json] = {
         "them, or an error for a member that does not respond.",
         {"enum": ["cluster"]},
     ),
-    "upstream": _query_param(
-        "upstream", "Return only this upstream.", {"type": "string", "minLength": 1}
-    ),
+    "upstream": _query_param("upstream", "Return only this upstream.", {"type": "string", "minLength": 1}),
     "find": _query_param(
-        "find",
-        "Return only backends whose name or address contains this string.",
-        {"type": "string"},
+        "find", "Return only backends whose name or address contains this string.", {"type": "string"}
     ),
     "limit": _query_param(
         "limit",
-        "Maximum number of backends or changes to return. Backends with problems are returned "
-        "first.",
+        "Maximum number of backends or changes to return. Backends with problems are returned first.",
         {"type": "integer", "minimum": 0, "maximum": 100_000},
     ),
     "from": _query_param(
-        "from",
-        "The first revision to send. By default, only future events are sent.",
-        COUNT,
+        "from", "The first revision to send. By default, only future events are sent.", COUNT
     ),
     "since": _query_param("since", "Return only changes since this Unix time, in seconds."),
     "last_event": _header_param(
         "Last-Event-ID", "The last revision that the client received. Takes precedence over `from`."
     ),
     "dry_run": _query_param("dry_run", "Report what would change, without applying it."),
-    "undo": _query_param(
-        "undo", "Revert to the previously active config, ignoring the config file."
-    ),
+    "undo": _query_param("undo", "Revert to the previously active config, ignoring the config file."),
     "if_match": _header_param(
         "If-Match", "Apply the change only if the revision matches this ETag; otherwise return 412."
     ),
@@ -171,11 +154,7 @@ PARAMETERS: dict[str, Json] = {
     ),
 }
 SECURITY_SCHEMES: Json = {
-    "token": {
-        "type": "http",
-        "scheme": "bearer",
-        "description": "Required if `admin.tokens` is set.",
-    },
+    "token": {"type": "http", "scheme": "bearer", "description": "Required if `admin.tokens` is set."},
     "session": {"type": "apiKey", "in": "cookie", "name": COOKIE},
     "session_key": {"type": "apiKey", "in": "header", "name": KEY_HEADER},
 }

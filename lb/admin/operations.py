@@ -65,9 +65,7 @@ class PurgeRoute(web.RouteDef):
 
 
 class _PurgeResource(web.DynamicResource):
-    async def resolve(
-        self, request: web.Request
-    ) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
+    async def resolve(self, request: web.Request) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
         return await super().resolve(request) if request.method == PURGE else (None, set())
 
 

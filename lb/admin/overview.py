@@ -100,11 +100,7 @@ class OverviewHandlers:
     """Handlers for `/v1/overview` and `/v1/traffic`."""
 
     def __init__(
-        self,
-        instance: ControllerApi,
-        recent: RecentStats,
-        history: TrafficHistory,
-        alarms: AlarmMonitor,
+        self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory, alarms: AlarmMonitor
     ) -> None:
         self._instance = instance
         self._recent = recent
@@ -116,9 +112,7 @@ class OverviewHandlers:
         self._locks = asyncio.Lock(), asyncio.Lock()
         self._last: list[CounterSample] = []  # The two latest samples, as baselines for rates.
 
-    @Operation(
-        "GET", "/v1/overview", Permission.READ, "Overview", params="upstream find limit view"
-    )
+    @Operation("GET", "/v1/overview", Permission.READ, "Overview", params="upstream find limit view")
     async def get(self, request: web.Request) -> web.Response:
         """Get the data for the dashboard, refreshed once per second; rates are per second."""
         if request.query.get("view") == "cluster":
@@ -137,8 +131,7 @@ class OverviewHandlers:
         """Get this instance's traffic history for the last hour."""
         return respond(
             await with_counters(
-                lambda reading: self._history.to_dict(CounterSample(monotonic(), reading)),
-                self._instance,
+                lambda reading: self._history.to_dict(CounterSample(monotonic(), reading)), self._instance
             )
         )
 
@@ -169,9 +162,7 @@ class OverviewHandlers:
     async def _build(self, cached: CachedResponse, build: Builder, lock: asyncio.Lock) -> Any:
         async with lock:
             cached.mark_started(monotonic(), self._state_version())
-            result = await with_counters(
-                partial(build, self._instance.cluster.status()), self._instance
-            )
+            result = await with_counters(partial(build, self._instance.cluster.status()), self._instance)
             cached.build_s = monotonic() - cached.at
             return result
 
@@ -190,9 +181,7 @@ class OverviewHandlers:
             **status_dict(instance, cluster),
             "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
-            "traffic": traffic_rates(span)
-            | self._latency(reading)
-            | self._recent.problem_summary(reading),
+            "traffic": traffic_rates(span) | self._latency(reading) | self._recent.problem_summary(reading),
             "alarms": self._alarms.to_dicts(cluster, reading),
             "listeners": list(_listener_rows(instance, span)),
             "routes": list(_route_rows(instance, span)),
@@ -249,9 +238,7 @@ def _parse_filter(request: web.Request) -> BackendFilter:
             f'"{rows[:80]}" is not a valid value for ?limit',
             f"use an integer from 0 to {ROWS_MAX}",
         )
-    return BackendFilter(
-        request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows)
-    )
+    return BackendFilter(request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows))
 
 
 class _BackendTable:
@@ -280,9 +267,7 @@ class _BackendTable:
         self._active = self._reading.sum_by("lb_backend_requests_in_flight", *both)
         self._queue = self._reading.sum_by("lb_queue_length", "upstream")
         self._classes: dict[str, dict[tuple[str, ...], float]] = {}
-        for (name, code), rate in span.rates(
-            "lb_backend_requests_total", "upstream", "code"
-        ).items():
+        for (name, code), rate in span.rates("lb_backend_requests_total", "upstream", "code").items():
             self._classes.setdefault(name, {})[code,] = rate
 
     def upstream_row(self, name: str, entry: UpstreamEntry) -> Plain:
@@ -318,14 +303,11 @@ class _BackendTable:
             "ejections": int(sum(self._ejections.get(each, 0) for each in keys)),
             "leaving": list(draining_removed(self._reading, name, entry)),
             "backends": [
-                self._backend_row(name, key, entry.backends[key], state[key])
-                for key in found[: self._rows]
+                self._backend_row(name, key, entry.backends[key], state[key]) for key in found[: self._rows]
             ],
         }
 
-    def _backend_row(
-        self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus
-    ) -> Plain:
+    def _backend_row(self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus) -> Plain:
         row_key = upstream, key
         latency = self._recent.backend_latency(self._reading, upstream, key)
         return {
@@ -354,14 +336,10 @@ class _BackendTable:
         }
 
 
-def _failure_counts(
-    by: Callable[..., Mapping[tuple[str, ...], float]],
-) -> dict[tuple[str, ...], float]:
+def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
     """Return each backend's failures: failed attempts plus 5xx responses."""
     failures = dict(by("lb_backend_errors_total", "upstream", "backend"))
-    for (*row_key, code), count in by(
-        "lb_backend_requests_total", "upstream", "backend", "code"
-    ).items():
+    for (*row_key, code), count in by("lb_backend_requests_total", "upstream", "backend", "code").items():
         if code == "5xx":
             failures[*row_key,] = failures.get((*row_key,), 0.0) + count
     return failures

@@ -37,10 +37,7 @@ async def dry_run_plugins(
         "request": dict(request),
     }
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "lb.admin.plugin_dry_run"),
-        stdin=PIPE,
-        stdout=PIPE,
-        stderr=DEVNULL,
+        *(sys.executable, "-m", "lb.admin.plugin_dry_run"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
     )
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -75,9 +72,7 @@ def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
                 yield _result_dict(name, location, "does not inspect requests")
                 continue
             if is_async_hook(cls.on_request):
-                yield _result_dict(
-                    name, location, "not evaluated, because it may call an external service"
-                )
+                yield _result_dict(name, location, "not evaluated, because it may call an external service")
                 continue
             reply = plugin.on_request(req)
         except (AccordError, *PLUGIN_FAILURES) as error:
@@ -89,9 +84,7 @@ def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         yield _result_dict(name, location, PASSES)
 
 
-def _result_dict(
-    name: str, location: str, summary: str, status: int | None = None
-) -> dict[str, Any]:
+def _result_dict(name: str, location: str, summary: str, status: int | None = None) -> dict[str, Any]:
     return {"name": name, "at": location, "says": summary, "status": status}
 
 

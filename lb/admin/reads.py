@@ -112,8 +112,7 @@ class ReadHandlers:
         entry = upstream_entry(instance, require_upstream(instance, name))
         key = require_backend_key(name, entry, request.match_info["backend"])
         data = await with_counters(
-            lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]),
-            instance,
+            lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]), instance
         )
         if views is not None:
             data["members"] = _views_for_backend(views, key)
@@ -166,13 +165,8 @@ class ReadHandlers:
     def _revision_headers(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
 
-    def _traffic_and_alarms(
-        self, cluster: ClusterStatus, reading: MetricsSnapshot
-    ) -> dict[str, Any]:
-        return {
-            "traffic": self._traffic_dict(reading),
-            "alarms": self._alarms.to_dicts(cluster, reading),
-        }
+    def _traffic_and_alarms(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, Any]:
+        return {"traffic": self._traffic_dict(reading), "alarms": self._alarms.to_dicts(cluster, reading)}
 
     def _traffic_dict(self, reading: MetricsSnapshot) -> dict[str, Any]:
         by_code = reading.sum_by("lb_requests_total", "code")
@@ -226,18 +220,14 @@ async def linearize_read(instance: ControllerApi) -> None:
 
 def upstream_names(instance: ControllerApi) -> list[str]:
     """Return all upstream names: the config's in order, then those only in the registry."""
-    return list(
-        {**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))}
-    )
+    return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))})
 
 
 def require_upstream(instance: ControllerApi, name: str) -> str:
     """Return `name`, or raise a `not-found` problem if there is no such upstream."""
     if name not in instance.config.upstream and name not in _registry_upstreams(instance):
         raise ApiProblem(
-            "not-found",
-            f'there is no upstream "{name}"',
-            "list the upstreams with `lb upstream list`",
+            "not-found", f'there is no upstream "{name}"', "list the upstreams with `lb upstream list`"
         )
     return name
 
@@ -251,10 +241,7 @@ def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
     entry = _registry_upstreams(instance).get(name)
     if entry is not None:
         return entry
-    unknown, configured = (
-        ChangeStamp(Actor(source="file"), 0, 0.0),
-        instance.config.upstream.get(name),
-    )
+    unknown, configured = (ChangeStamp(Actor(source="file"), 0, 0.0), instance.config.upstream.get(name))
     return UpstreamEntry(
         0,
         {
@@ -360,11 +347,7 @@ def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> dict[str, An
 
 
 def upstream_dict(
-    instance: ControllerApi,
-    recent: RecentStats,
-    reading: MetricsSnapshot,
-    name: str,
-    entry: UpstreamEntry,
+    instance: ControllerApi, recent: RecentStats, reading: MetricsSnapshot, name: str, entry: UpstreamEntry
 ) -> dict[str, Any]:
     """Return an upstream in the admin API's JSON format."""
     configured = instance.config.upstream.get(name)
@@ -375,8 +358,7 @@ def upstream_dict(
         "balance": None if configured is None else configured.balance,
         "panic": reading.total("lb_upstream_panic", upstream=name) > 0,
         "backends": [
-            backend_dict(instance, recent, reading, name, backend)
-            for backend in entry.backends.values()
+            backend_dict(instance, recent, reading, name, backend) for backend in entry.backends.values()
         ],
         "leaving": list(draining_removed(reading, name, entry)),
     }
@@ -504,9 +486,7 @@ class PluginHandlers:
                     "errors": int(errors.get((name,), 0)),
                     "off": int(off.get((name,), 0)),
                     "events": {
-                        event: int(count)
-                        for (plugin, event), count in events.items()
-                        if plugin == name
+                        event: int(count) for (plugin, event), count in events.items() if plugin == name
                     },
                 }
             )

@@ -32,10 +32,7 @@ PROBLEMS_MAX: Final = 50  # Maximum number of problem backends per response.
 UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 # Minimum fraction of requests, so that one client forging the header raises no alarm.
 UNKNOWN_FRACTION: Final = 0.5
-FAILURES: Final = CAUSES | {
-    "5xx": "it returns 5xx",
-    "abandoned": "clients disconnect before it responds",
-}
+FAILURES: Final = CAUSES | {"5xx": "it returns 5xx", "abandoned": "clients disconnect before it responds"}
 
 BackendKey = tuple[str, str]  # (upstream, backend key)
 NO_FAILURES: Final = Counter[str]()
@@ -71,9 +68,11 @@ class RecentStats:
         # By upstream; see `neighbours.unlike`.
         self.anomalies: Mapping[str, Mapping[str, Mapping[str, str]]] = {}
         # Cached per reading: the problem backends, and each backend's number of attempts.
-        self._cache: tuple[
-            MetricsSnapshot | None, Mapping[BackendKey, str], Mapping[BackendKey, int]
-        ] = None, {}, {}
+        self._cache: tuple[MetricsSnapshot | None, Mapping[BackendKey, str], Mapping[BackendKey, int]] = (
+            None,
+            {},
+            {},
+        )
 
     @property
     def _oldest(self) -> StatsSample:
@@ -91,24 +90,17 @@ class RecentStats:
         for labels in reading.series(BACKEND):
             latency[labels] = reading.histogram(BACKEND, **dict(labels))
         lost = reading.total("lb_access_log_dropped_total")
-        codes, proxies = (
-            reading.sum_by("lb_requests_total", "code"),
-            reading.sum_by(*UNKNOWN_PROXIES),
-        )
+        codes, proxies = (reading.sum_by("lb_requests_total", "code"), reading.sum_by(*UNKNOWN_PROXIES))
         rejected = _rejected_count(reading)
         failed = reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
-        sample = StatsSample(
-            latency, _outcome_counts(reading), codes, lost, rejected, proxies, failed
-        )
+        sample = StatsSample(latency, _outcome_counts(reading), codes, lost, rejected, proxies, failed)
         # Counts from before the first sample are not recent.
         known = () if self._oldest is EMPTY_SAMPLE else self._samples[-WINDOW_SAMPLES:]
         self._samples = (*known, sample)
         self._slow = dict(_slow_backends(self._oldest.latency, latency))
         self.anomalies = self._find_anomalies(self._oldest, sample)
 
-    def _find_anomalies(
-        self, before: StatsSample, now: StatsSample
-    ) -> dict[str, dict[str, dict[str, str]]]:
+    def _find_anomalies(self, before: StatsSample, now: StatsSample) -> dict[str, dict[str, dict[str, str]]]:
         """Return, by upstream, the backends that differ from the others."""
         attempts = dict(_attempts_by_backend(_counter_deltas(before.outcomes, now.outcomes)))
         upstreams: defaultdict[str, dict[str, BackendSample]] = defaultdict(dict)
@@ -129,11 +121,7 @@ class RecentStats:
             return 0
         status = backend_status(self._instance, upstream, backend)
         since = max(backend.changed.at, status.since or 0.0) + configured.slow_start
-        return (
-            backend.weight
-            if status.usable and since < wall_time() - WINDOW_SAMPLES * SAMPLE_S
-            else 0
-        )
+        return backend.weight if status.usable and since < wall_time() - WINDOW_SAMPLES * SAMPLE_S else 0
 
     def request_latency(self, reading: MetricsSnapshot) -> dict[str, Any]:
         """Return the p50 and p99 request duration, in milliseconds."""
@@ -148,15 +136,11 @@ class RecentStats:
         """Return the failing or slow backends, each with a description."""
         return self._analyze(reading)[0]
 
-    def _analyze(
-        self, reading: MetricsSnapshot
-    ) -> tuple[Mapping[BackendKey, str], Mapping[BackendKey, int]]:
+    def _analyze(self, reading: MetricsSnapshot) -> tuple[Mapping[BackendKey, str], Mapping[BackendKey, int]]:
         cached_for, found, total = self._cache
         if cached_for is not reading:
             attempts = dict(
-                _attempts_by_backend(
-                    _counter_deltas(self._oldest.outcomes, _outcome_counts(reading))
-                )
+                _attempts_by_backend(_counter_deltas(self._oldest.outcomes, _outcome_counts(reading)))
             )
             found = self._slow | dict(_failing_backends(attempts))
             total = {ident: count for ident, (count, _) in attempts.items()}

@@ -65,9 +65,7 @@ def validate_fields(caller: Caller, fields: BackendFields) -> None:
         )
 
 
-def is_renewal(
-    existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None
-) -> bool:
+def is_renewal(existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None) -> bool:
     """
     Return whether a PUT merely re-registers a leased backend, and so counts as a renewal.
 
@@ -92,9 +90,7 @@ def registration_dict(backend: BackendEntry) -> dict[str, Any]:
     assert backend.ttl is not None, "internal error: a self-registered backend has no ttl"
     address, networks = backend.address, backend.networks
     barred = (
-        networks is not None
-        and not needs_resolving(address)
-        and not is_endpoint_allowed(address, networks)
+        networks is not None and not needs_resolving(address) and not is_endpoint_allowed(address, networks)
     )
     return {
         "address": backend.address,

@@ -63,9 +63,7 @@ class RolloutHandlers:
         since = min((each.offered.at for each in rollouts), default=wall_time())
         return {
             each["revision"]: each["text"].partition(": ")[2]
-            for each in reversed(
-                self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout")
-            )
+            for each in reversed(self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout"))
         }
 
     @Operation("GET", "/v1/rollouts/{id}", Permission.READ, "Rollout")
@@ -148,9 +146,7 @@ class RolloutHandlers:
         known = {str(each.id): each for each in self._instance.store.registry.rollouts}
         if text not in known:
             raise ApiProblem(
-                "not-found",
-                f"there is no rollout {text}",
-                "list the rollouts with GET /v1/rollouts",
+                "not-found", f"there is no rollout {text}", "list the rollouts with GET /v1/rollouts"
             )
         return known[text]
 
@@ -181,19 +177,13 @@ def rollout_dict(rollout: Rollout) -> Plain:
 def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]:
     """Return a TOML config without its per-instance sections, and the names of those sections."""
     if not isinstance(config, str) or not config.strip():
-        raise ApiProblem(
-            "bad-request", '"config" must be a string with the contents of a config file'
-        )
+        raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
         for key in tomllib.loads(text):
             # Under its old name, a per-instance section and its secrets would be replicated.
             if (new := CONFIG_KEYS.get(key)) in LOCAL_SECTIONS:
-                raise ApiProblem(
-                    "config-invalid", f"{name}: {rename_message(key, new)}", f"write [{new}]"
-                )
+                raise ApiProblem("config-invalid", f"{name}: {rename_message(key, new)}", f"write [{new}]")
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
-        raise ApiProblem(
-            "config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`"
-        ) from None
+        raise ApiProblem("config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`") from None

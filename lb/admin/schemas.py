@@ -65,9 +65,7 @@ SCHEMAS: dict[str, Json] = {
             pid=COUNT,
             compiled={
                 "type": "boolean",
-                "description": (
-                    "Whether the request path runs as compiled code rather than plain Python."
-                ),
+                "description": ("Whether the request path runs as compiled code rather than plain Python."),
             },
             uptime_s={"type": "number"},
             ready=BOOLEAN,
@@ -138,15 +136,10 @@ SCHEMAS: dict[str, Json] = {
             ttl={"type": ["number", "null"]},
             suspect=BOOLEAN,
             revision=COUNT,
-            usable={
-                **BOOLEAN,
-                "description": "Whether this instance sends new requests to the backend.",
-            },
+            usable={**BOOLEAN, "description": "Whether this instance sends new requests to the backend."},
             reason={
                 **STRING,
-                "description": (
-                    "Why the backend is not usable or, if it is usable, a warning about it."
-                ),
+                "description": ("Why the backend is not usable or, if it is usable, a warning about it."),
             },
             health=HEALTH,
             ejected=BOOLEAN,
@@ -299,15 +292,8 @@ SCHEMAS: dict[str, Json] = {
         "required": ["name", "token"],
     },
     "Shares": _object_schema(shares={"type": "object", "additionalProperties": STRING}),
-    "LockRequest": {
-        **_object_schema(owner=STRING, ttl=DURATION, token=COUNT),
-        "additionalProperties": False,
-    },
-    "Address": {
-        **_object_schema(address=STRING),
-        "required": ["address"],
-        "additionalProperties": False,
-    },
+    "LockRequest": {**_object_schema(owner=STRING, ttl=DURATION, token=COUNT), "additionalProperties": False},
+    "Address": {**_object_schema(address=STRING), "required": ["address"], "additionalProperties": False},
     "TransferRequest": {**_object_schema(to=STRING), "additionalProperties": False},
     "Leader": _object_schema(leader=STRING),
     "MigrateRequest": {

@@ -122,19 +122,9 @@ class AdminServer(Server):
         writes = WriteHandlers(instance, self._recent)
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
-            *(
-                reads,
-                writes,
-                ActionHandlers(instance),
-                PluginHandlers(instance),
-                BlockHandlers(writes),
-            ),
+            *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
             CacheHandlers(instance, writes),
-            *(
-                ClusterHandlers(instance, writes),
-                RolloutHandlers(instance),
-                SplitHandlers(instance, writes),
-            ),
+            *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
         )
         app.add_routes(collect_routes(*handlers))

@@ -70,9 +70,7 @@ class SessionStore:
 
     def key_matches(self, value: str, key: str) -> bool:
         """Return whether `key` belongs to this cookie value, comparing in constant time."""
-        return secrets.compare_digest(
-            self.derive_key(value).encode(), key.encode(errors="surrogatepass")
-        )
+        return secrets.compare_digest(self.derive_key(value).encode(), key.encode(errors="surrogatepass"))
 
     def lookup_token(self, value: str, tokens: Sequence[Token]) -> Token | None:
         """Return the token of a cookie's session, or None if either is no longer valid."""
@@ -81,8 +79,7 @@ class SessionStore:
         if session is None or session.expires <= self._now():
             return None
         return next(
-            (each for each in tokens if (each.name, each.token) == (session.name, session.digest)),
-            None,
+            (each for each in tokens if (each.name, each.token) == (session.name, session.digest)), None
         )
 
     def close(self, value: str) -> None:

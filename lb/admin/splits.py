@@ -57,28 +57,20 @@ class SplitHandlers:
                     "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
                 )
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
-        order = [
-            name for name in self._instance.config.route[route].upstream_names() if name in shares
-        ]
+        order = [name for name in self._instance.config.route[route].upstream_names() if name in shares]
         order += [name for name in shares if name not in order]
         return await self._propose_split(
             request, route, tuple((name, parse_value(Percentage(), shares[name])) for name in order)
         )
 
     @Operation(
-        "DELETE",
-        "/v1/splits/{name}",
-        Permission.WRITE,
-        "WriteResult",
-        params="note wait if_match key",
+        "DELETE", "/v1/splits/{name}", Permission.WRITE, "WriteResult", params="note wait if_match key"
     )
     async def delete(self, request: web.Request) -> web.Response:
         """Reset a route's traffic split to the one in the config file."""
         name = request.match_info["name"]
         gone = name in self._instance.store.registry.splits
-        return await self._propose_split(
-            request, name if gone else self._require_route(request), ()
-        )
+        return await self._propose_split(request, name if gone else self._require_route(request), ())
 
     async def _propose_split(
         self, request: web.Request, route: str, shares: tuple[tuple[str, float], ...]
@@ -93,8 +85,7 @@ class SplitHandlers:
             raise ApiProblem("not-found", f"the config has no route {name[:80]}")
         if not route.upstream_names():
             raise ApiProblem(
-                "bad-request",
-                f"route {name} does not forward to an upstream, so its traffic cannot be split",
+                "bad-request", f"route {name} does not forward to an upstream, so its traffic cannot be split"
             )
         return name
 
@@ -105,9 +96,7 @@ class SplitHandlers:
         shares = dict(split.shares) if split else configured
         return {
             "route": name,
-            "shares": {
-                upstream: Percentage().serialize(share) for upstream, share in shares.items()
-            },
+            "shares": {upstream: Percentage().serialize(share) for upstream, share in shares.items()},
             "source": "api" if split else "file",
             "changed": split and to_full_dict(split.changed),
         }

@@ -16,9 +16,7 @@ from lb.telemetry.metrics import MetricsSnapshot
 
 POINT_INTERVAL_S: Final = 10.0
 POINTS_MAX: Final = 360  # An hour.
-POINTS_MIN: Final = (
-    2  # With fewer points, add a partial one so that charts are not empty at startup.
-)
+POINTS_MIN: Final = 2  # With fewer points, add a partial one so that charts are not empty at startup.
 PARTIAL_MIN_S: Final = 0.5
 COLUMNS: Final = (
     *("at", "2xx", "3xx", "4xx", "5xx", "p50_ms", "p99_ms"),
@@ -35,14 +33,10 @@ class CounterSample(NamedTuple):
     at: float
     reading: MetricsSnapshot
 
-    def deltas_since(
-        self, now: MetricsSnapshot, name: str, *labels: str
-    ) -> dict[tuple[str, ...], float]:
+    def deltas_since(self, now: MetricsSnapshot, name: str, *labels: str) -> dict[tuple[str, ...], float]:
         """Return a counter's increase since this sample, grouped by `labels`, omitting zeros."""
         before = self.reading.sum_by(name, *labels)
-        deltas = {
-            key: count - before.get(key, 0) for key, count in now.sum_by(name, *labels).items()
-        }
+        deltas = {key: count - before.get(key, 0) for key, count in now.sum_by(name, *labels).items()}
         return {key: more for key, more in deltas.items() if more > 0}
 
 
@@ -72,10 +66,7 @@ class SampleInterval(NamedTuple):
         """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
         before = self.before.reading.histogram(REQUEST, **labels)
         durations = self.now.reading.histogram(REQUEST, **labels).minus(before)
-        return {
-            "p50_ms": to_millis(durations.quantile(0.5)),
-            "p99_ms": to_millis(durations.quantile(0.99)),
-        }
+        return {"p50_ms": to_millis(durations.quantile(0.5)), "p99_ms": to_millis(durations.quantile(0.99))}
 
 
 def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> Plain:
@@ -124,11 +115,7 @@ class TrafficHistory:
     def to_dict(self, now: CounterSample) -> Plain:
         """Return all points, oldest first. Just after startup, include the partial interval."""
         points = list(self.points)
-        if (
-            len(points) < POINTS_MIN
-            and self.newest is not None
-            and now.at - self.newest.at >= PARTIAL_MIN_S
-        ):
+        if len(points) < POINTS_MIN and self.newest is not None and now.at - self.newest.at >= PARTIAL_MIN_S:
             points.append(_history_point(SampleInterval(self.newest, now)))
         return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points}
 

@@ -108,8 +108,7 @@ class WriteHandlers:
         none_match = request.headers.get("If-None-Match")
         if none_match not in (None, "*"):
             raise ApiProblem(
-                "bad-request",
-                "If-None-Match must be *, which creates the backend only if it does not exist",
+                "bad-request", "If-None-Match must be *, which creates the backend only if it does not exist"
             )
         common = self.command_fields(request)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
@@ -124,22 +123,11 @@ class WriteHandlers:
                 common["idempotency_key"] = secrets.token_hex(16)  # The lease has just expired.
         return await self.write(
             request,
-            PutBackend(
-                key=key,
-                fields=fields,
-                if_none_match=none_match == "*",
-                networks=networks,
-                **common,
-            ),
+            PutBackend(key=key, fields=fields, if_none_match=none_match == "*", networks=networks, **common),
         )
 
     @Operation(
-        "PATCH",
-        BACKEND,
-        Permission.WRITE,
-        "WriteResult",
-        body="BackendSpec",
-        params=f"for {WRITE_PARAMS}",
+        "PATCH", BACKEND, Permission.WRITE, "WriteResult", body="BackendSpec", params=f"for {WRITE_PARAMS}"
     )
     async def patch_backend(self, request: web.Request) -> web.Response:
         """Update the given fields of a backend."""
@@ -147,8 +135,7 @@ class WriteHandlers:
         fields = parse_fields(await read_json_body(request), key)
         duration = parse_seconds(request.query.get("for"), "for")
         return await self.write(
-            request,
-            PatchBackend(key=key, fields=fields, lasts=duration, **self.command_fields(request)),
+            request, PatchBackend(key=key, fields=fields, lasts=duration, **self.command_fields(request))
         )
 
     @Operation("DELETE", BACKEND, Permission.REGISTER, "WriteResult", params=f"{WRITE_PARAMS} now")
@@ -161,14 +148,7 @@ class WriteHandlers:
             await abort_on_all_members(self._instance, request.match_info["upstream"], key)
         return response
 
-    @Operation(
-        "PATCH",
-        UPSTREAM,
-        Permission.WRITE,
-        "WriteResult",
-        body="UpstreamPatch",
-        params=WRITE_PARAMS,
-    )
+    @Operation("PATCH", UPSTREAM, Permission.WRITE, "WriteResult", body="UpstreamPatch", params=WRITE_PARAMS)
     async def patch_upstream(self, request: web.Request) -> web.Response:
         """Update several backends of an upstream atomically."""
         body = await read_json_body(request)
@@ -179,9 +159,7 @@ class WriteHandlers:
     async def delete_upstream(self, request: web.Request) -> web.Response:
         """Delete an upstream that is no longer in any member's config."""
         common = self.command_fields(request)
-        users = await members_using_upstream(
-            self._instance, common["upstream"], force=common["force"]
-        )
+        users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
         return await self.write(request, RemoveUpstream(named_by=users, **common))
 
     async def restore(self, request: web.Request, content: dict[str, Any]) -> web.Response:
@@ -202,9 +180,7 @@ class WriteHandlers:
         instance = self._instance
         wait = request.query.get("wait")
         if wait not in (None, "all"):
-            raise ApiProblem(
-                "bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all"
-            )
+            raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
         await self._wait_for_upstream(command.upstream)
         reply = await propose_command(instance, await self._as_deregistration(command))
         raise_if_refused(reply)
@@ -219,11 +195,7 @@ class WriteHandlers:
             data["routed"] &= not own["reason"]
         elif reply.backend is not None:
             data["backend"] = backend_dict(
-                instance,
-                self._recent,
-                await self._cached_counters(),
-                command.upstream,
-                reply.backend,
+                instance, self._recent, await self._cached_counters(), command.upstream, reply.backend
             )
         elif isinstance(command, PatchUpstream):
             name, reading = command.upstream, await self._cached_counters()
@@ -270,10 +242,7 @@ class WriteHandlers:
         """
         instance = self._instance
         for _ in range(POLLS_MAX):
-            if (
-                upstream not in instance.config.upstream
-                or upstream in instance.store.registry.upstreams
-            ):
+            if upstream not in instance.config.upstream or upstream in instance.store.registry.upstreams:
                 return
             if not instance.cluster.status().quorum:
                 return  # `propose` reports the missing quorum.
@@ -317,8 +286,7 @@ async def propose_command(instance: ControllerApi, command: Command) -> Reply:
         raise ApiProblem(
             "unknown-outcome",
             error.message,
-            error.hint
-            or "retry with the same idempotency_key; the change will not be applied twice",
+            error.hint or "retry with the same idempotency_key; the change will not be applied twice",
             idempotency_key=command.idempotency_key,
         ) from None
 

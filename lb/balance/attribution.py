@@ -32,9 +32,7 @@ _STATUSES: Final = {
     503: Fault.BACKEND,
     504: Fault.BACKEND,
 }
-LOWEST_STATUS: Final = min(
-    _STATUSES
-)  # lower statuses are WELL, so callers can skip `classify_outcome`
+LOWEST_STATUS: Final = min(_STATUSES)  # lower statuses are WELL, so callers can skip `classify_outcome`
 _FAILURES: Final = {
     Failure.STALE: Fault.NEUTRAL,  # The request raced with the close of an idle connection.
     Failure.LIMITED: Fault.NEUTRAL,
@@ -51,11 +49,7 @@ _CANCEL: Final = 8
 
 
 def classify_outcome(
-    outcome: Failure | int,
-    *,
-    stalled: bool = False,
-    unsupported: bool = False,
-    crossed_goaway: bool = False,
+    outcome: Failure | int, *, stalled: bool = False, unsupported: bool = False, crossed_goaway: bool = False
 ) -> Fault:
     """
     Decide whether an attempt counts against its backend.

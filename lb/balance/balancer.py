@@ -49,10 +49,7 @@ class Balancer(Generic[C]):
     """Set to True to have `observe` called with the measured latency of each request."""
 
     def __init__(
-        self,
-        candidates: Sequence[C],
-        rng: random.Random,
-        before: Balancer[C] | None = None,
+        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None = None
     ) -> None:
         primaries = [one for one in candidates if one.weight > 0 and not one.backup]
         backups = [one for one in candidates if one.weight > 0 and one.backup]
@@ -61,9 +58,7 @@ class Balancer(Generic[C]):
             self._backups = type(self)(backups, rng, before and before._backups)
         self.set_candidates(primaries or backups, rng, before)
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         """Prepare to select from `candidates`. `before` is the previous balancer, if any."""
         raise NotImplementedError
 

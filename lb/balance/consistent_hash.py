@@ -37,9 +37,7 @@ class ConsistentHash(Balancer[C]):
 
     __slots__ = ("_bits", "_candidates", "_owners", "_weights")
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._bits = rng.getrandbits
         named = sorted(zip(hash_seeds(candidates), candidates, strict=True), key=lambda one: one[0])
         self._candidates = [candidate for _, candidate in named]

@@ -176,9 +176,7 @@ def eligible_endpoints(
     chosen = [endpoint for endpoint in healthy if endpoint not in ejected] if ejected else healthy
     if not chosen:
         chosen = [
-            endpoint
-            for endpoint, health in active
-            if health is Health.CHECKING and endpoint not in ejected
+            endpoint for endpoint, health in active if health is Health.CHECKING and endpoint not in ejected
         ]
     chosen = chosen or healthy
     if chosen:

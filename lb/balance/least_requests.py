@@ -53,9 +53,7 @@ class LeastRequests(Balancer[C]):
 
     counts: ClassVar[bool] = True
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         known = before.next_turns() if isinstance(before, LeastRequests) else {}
         now = min(known.values(), default=0.0)
         self._states: dict[C, _CandidateState[C]] = {}
@@ -64,9 +62,7 @@ class LeastRequests(Balancer[C]):
             if turn is None:
                 turn = now + rng.random() / one.weight
             self._states[one] = _CandidateState(one, index, turn)
-        self._by_turn: list[_Entry[C]] = [
-            (state.turn, state.index, state) for state in self._states.values()
-        ]
+        self._by_turn: list[_Entry[C]] = [(state.turn, state.index, state) for state in self._states.values()]
         heapify(self._by_turn)
         self._by_load: list[_Entry[C]] = []
         self._loads_max = STALE_PER_CANDIDATE_MAX * len(candidates)

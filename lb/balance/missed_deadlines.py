@@ -41,9 +41,7 @@ class MissedDeadlines:
     __slots__ = ("_met", "watching_until")
 
     def __init__(self) -> None:
-        self.watching_until = (
-            0.0  # Until this time, callers must report successes to `record_success`.
-        )
+        self.watching_until = 0.0  # Until this time, callers must report successes to `record_success`.
         # Path checksum -> (endpoint that last served it, that request's timeout, time).
         self._met: dict[int, tuple[str, float, float]] = {}
 

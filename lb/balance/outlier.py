@@ -94,15 +94,11 @@ def ejection_refusal(
         return "it receives no traffic"
     if ejected_max <= 0:
         return "outlier.ejected_max is 0%"
-    if not any(
-        healthy and other not in ejected for other, healthy in pool.items() if other != address
-    ):
+    if not any(healthy and other not in ejected for other, healthy in pool.items() if other != address):
         return "it is the last healthy backend"
     count = sum(other in pool for other in ejected if other != address)
     if count and count + 1 > int(ejected_max * len(pool) + 1e-9):
-        return (
-            f"outlier.ejected_max is reached: {count} of {len(pool)} backends are already ejected"
-        )
+        return f"outlier.ejected_max is reached: {count} of {len(pool)} backends are already ejected"
     return ""
 
 

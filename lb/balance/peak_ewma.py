@@ -26,9 +26,7 @@ DEFAULT_LATENCY_S: Final = 1.0  # assumed latency of a backend with requests in 
 PROBE_DELAY_S: Final = 0.2  # initial time for which a slow backend is avoided
 PROBE_DELAY_S_MAX: Final = 30.0
 CHANGE_FACTOR: Final = 2.0  # a latency change by more than this factor is not noise
-FASTER_RATIO: Final = (
-    0.8  # closer latency ratios count as equal, or noise would override the weights
-)
+FASTER_RATIO: Final = 0.8  # closer latency ratios count as equal, or noise would override the weights
 
 
 class PeakEwma(TwoChoices[C]):
@@ -38,9 +36,7 @@ class PeakEwma(TwoChoices[C]):
 
     observes: ClassVar[bool] = True
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         super().set_candidates(candidates, rng, before)
         self._now = 0.0  # time of the latest sample, used as the clock for selection
         seen: dict[tuple[str, str], float] = {}
@@ -48,9 +44,7 @@ class PeakEwma(TwoChoices[C]):
             self._now = before._now
             seen = before.sample_times()
         self._sampled_at = {one: seen.get(candidate_id(one), self._now) for one in candidates}
-        self._probe_delay = dict.fromkeys(
-            candidates, PROBE_DELAY_S
-        )  # seconds until an idle one is probed
+        self._probe_delay = dict.fromkeys(candidates, PROBE_DELAY_S)  # seconds until an idle one is probed
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
         """Record a request's duration. Report errors as slow, or they would attract traffic."""

@@ -16,16 +16,11 @@ log = logging.getLogger(__name__)
 
 
 def make_plugin_balancer(
-    policy: type[Balancer[C]] | None,
-    candidates: Sequence[C],
-    rng: random.Random,
-    before: Balancer[C] | None,
+    policy: type[Balancer[C]] | None, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
 ) -> Balancer[C]:
     """Return a guarded instance of `policy`, which acts as round robin if `policy` is None."""
     balancer: Balancer[C] = PluginBalancer(candidates, rng, before)
-    assert isinstance(balancer, PluginBalancer), (
-        "internal error: the plugin balancer is not wrapped"
-    )
+    assert isinstance(balancer, PluginBalancer), "internal error: the plugin balancer is not wrapped"
     balancer.set_policy(policy, candidates, rng, before)
     return balancer
 
@@ -86,10 +81,6 @@ class PluginBalancer(RoundRobin[C]):
                 self._fall_back(error)
 
     def _fall_back(self, error: BaseException) -> None:
-        name = (
-            type(self._delegate).__name__ if self._delegate is not None else "a plugin's balancer"
-        )
-        log.error(
-            "%s failed, falling back to round robin: %s: %s", name, type(error).__name__, error
-        )
+        name = type(self._delegate).__name__ if self._delegate is not None else "a plugin's balancer"
+        log.error("%s failed, falling back to round robin: %s: %s", name, type(error).__name__, error)
         self._delegate = None

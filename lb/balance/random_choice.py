@@ -19,9 +19,7 @@ class RandomChoice(Balancer[C]):
 
     __slots__ = ("_candidates", "_draw", "_edges")
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._candidates = candidates
         self._edges = cumulative_weights(candidates)
         self._draw = rng.random

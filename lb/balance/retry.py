@@ -40,17 +40,9 @@ class Failure(Enum):
 
 # Failures in which the backend cannot have processed any part of the request.
 _UNSENT: Final = frozenset(
-    {
-        Failure.REFUSED,
-        Failure.CONNECT_TIMEOUT,
-        Failure.TLS,
-        Failure.LIMITED,
-        Failure.UNPROCESSED,
-    }
+    {Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED}
 )
-_RETRIABLE: Final = frozenset(
-    {Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS}
-)
+_RETRIABLE: Final = frozenset({Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS})
 
 
 class RetryDecision(Enum):
@@ -62,9 +54,7 @@ class RetryDecision(Enum):
     ELSEWHERE = "elsewhere"  # like FREE, but only on a backend that has not been tried
 
 
-def may_retry(
-    failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, responded: bool
-) -> bool:
+def may_retry(failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, responded: bool) -> bool:
     """
     Whether it is safe to send the request again, ignoring the attempt limit and the budget.
 

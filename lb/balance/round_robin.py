@@ -28,9 +28,7 @@ class RoundRobin(Balancer[C]):
 
     __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_schedule", "_weights")
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._candidates = candidates
         # copied, since weights can change
         self._weights = weights = [one.weight for one in candidates]
@@ -44,10 +42,7 @@ class RoundRobin(Balancer[C]):
         if len(set(weights)) == 1:
             self._schedule = list(candidates)
             self._at = first_due_index(candidates, due, rng)
-        elif (
-            len(candidates) > SCHEDULE_CANDIDATES_MAX
-            or sum(weights) // divisor > SCHEDULE_TURNS_MAX
-        ):
+        elif len(candidates) > SCHEDULE_CANDIDATES_MAX or sum(weights) // divisor > SCHEDULE_TURNS_MAX:
             self._classes = build_weight_classes(candidates, due, rng)
         elif isinstance(before, RoundRobin) and before._can_reuse_schedule(candidates, weights):
             now = dict(zip(map(candidate_id, candidates), candidates, strict=True))
@@ -133,19 +128,13 @@ def smooth_schedule(weights: Sequence[int]) -> list[int]:
     return turns
 
 
-def first_due_index(
-    candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
-) -> int:
+def first_due_index(candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
     """Return the index of the candidate that is due first, or a random one if all are new."""
-    known = [
-        (due[name], at) for at, one in enumerate(candidates) if (name := candidate_id(one)) in due
-    ]
+    known = [(due[name], at) for at, one in enumerate(candidates) if (name := candidate_id(one)) in due]
     return min(known)[1] if known else rng.randrange(len(candidates))
 
 
-def best_resume_position(
-    turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
-) -> int:
+def best_resume_position(turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
     """Return the position in `turns` that best preserves the waits from before the rebuild."""
     count = len(turns)
     occurrences: dict[tuple[str, str], int] = {}
@@ -163,8 +152,7 @@ def best_resume_position(
         if name in following:
             following[name] = at
         error = sum(
-            abs((turn - at) * occurrences[name] / count - due[name])
-            for name, turn in following.items()
+            abs((turn - at) * occurrences[name] / count - due[name]) for name, turn in following.items()
         )
         if error <= best:
             best, best_at = error, at

@@ -32,12 +32,8 @@ def slow_start_weights(
     `ages` maps the indexes of recently added backends to their age in seconds. The weights are
     always scaled by `STEPS`, so that the state a balancer carries over stays in proportion.
     """
-    steps = {
-        index: count for index, age in ages.items() if (count := ramp_step(age, window)) < STEPS
-    }
+    steps = {index: count for index, age in ages.items() if (count := ramp_step(age, window)) < STEPS}
     if 2 * sum(weights[index] for index in steps) > sum(weights):
         steps = {}
-    warm = [
-        weight and max(1, weight * steps.get(index, STEPS)) for index, weight in enumerate(weights)
-    ]
+    warm = [weight and max(1, weight * steps.get(index, STEPS)) for index, weight in enumerate(weights)]
     return warm, bool(steps)

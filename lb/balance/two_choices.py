@@ -27,9 +27,7 @@ class TwoChoices(Balancer[C]):
 
     __slots__ = ("_candidates", "_count", "_draw", "_edges")
 
-    def set_candidates(
-        self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
-    ) -> None:
+    def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._candidates = candidates
         self._count = len(candidates)
         equal = len({one.weight for one in candidates}) <= 1

@@ -45,18 +45,12 @@ def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
             continue
         try:
             endpoint = read_admin_endpoint(path, trusted_only=path == LOCAL_CONFIG != explicit)
-            if (
-                path == explicit
-                or path != LOCAL_CONFIG
-                or not (reason := _reason_to_ignore(path, endpoint))
-            ):
+            if path == explicit or path != LOCAL_CONFIG or not (reason := _reason_to_ignore(path, endpoint)):
                 return endpoint
             echo_err(f"ignoring ./{path} because it {reason}; to use it anyway, pass it with -c")
         except (OSError, UnicodeError) as error:
             if path == given:
-                raise UsageError(
-                    f"cannot read {path}: {error}", "check the path given with -c"
-                ) from None
+                raise UsageError(f"cannot read {path}: {error}", "check the path given with -c") from None
             if not isinstance(error, FileNotFoundError):
                 echo_err(f"cannot read admin.address from {path}: {error}")
             if path == os.environ.get("LB_CONFIG"):
@@ -101,9 +95,7 @@ def _is_local_address(address: str) -> bool:
     return True
 
 
-def read_admin_endpoint(
-    path: str, depth: int = 0, *, trusted_only: bool = False
-) -> AdminEndpoint | None:
+def read_admin_endpoint(path: str, depth: int = 0, *, trusted_only: bool = False) -> AdminEndpoint | None:
     """
     Return the admin address from a config file or its includes, or None.
 
@@ -121,12 +113,8 @@ def read_admin_endpoint(
     if isinstance(admin, dict) and not {"address", "tls"}.isdisjoint(admin):
         address = admin.get("address")
         cert = _resolve_cert_path(path, admin.get("tls"))
-        return AdminEndpoint(
-            _expand_env(address) if isinstance(address, str) else DEFAULT_ADMIN, cert
-        )
-    for included in (
-        _expand_includes(path, tree.get("include")) if depth < INCLUDE_DEPTH_MAX else ()
-    ):
+        return AdminEndpoint(_expand_env(address) if isinstance(address, str) else DEFAULT_ADMIN, cert)
+    for included in _expand_includes(path, tree.get("include")) if depth < INCLUDE_DEPTH_MAX else ():
         with suppress(OSError, UnicodeError):
             if trusted_only and untrusted_file_reason(os.stat(included)):
                 continue

@@ -32,9 +32,7 @@ if TYPE_CHECKING:
 
 # Write options that are sent as headers.
 OPTION_HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
-REQUEST_TIMEOUT_S = (
-    15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
-)
+REQUEST_TIMEOUT_S = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
 RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
@@ -57,9 +55,7 @@ class ProblemError(OperatorError):
         self.status = status
         self.problem = problem
         self.code = str(problem.get("code", ""))
-        self.exit_status = (
-            ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
-        )
+        self.exit_status = ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
 
 
 class UnknownOutcomeError(OperatorError):
@@ -80,8 +76,7 @@ class ResponseDict(dict[str, Any]):
     def __missing__(self, name: str) -> Any:
         raise UnreachableError(
             f'the response from {self.address} has no field "{name}"',
-            "check the address; if the instance runs another version of Accord, use that"
-            " version's `lb`",
+            "check the address; if the instance runs another version of Accord, use that version's `lb`",
         )
 
 
@@ -175,9 +170,7 @@ class AdminClient:
         with closing(HTTPConnection(name)) as connection:
             connection.sock = self._connect_socket(read_timeout_s)
             try:
-                connection.request(
-                    "GET", self.base_path + _build_target(path, query), headers=all_headers
-                )
+                connection.request("GET", self.base_path + _build_target(path, query), headers=all_headers)
                 response = connection.getresponse()
             except (OSError, HTTPException) as error:
                 raise self._no_response_error("GET", error) from None
@@ -187,12 +180,7 @@ class AdminClient:
             yield response
 
     def _send_request(
-        self,
-        method: str,
-        target: str,
-        body: dict[str, Any] | None,
-        headers: dict[str, str],
-        timeout_s: float,
+        self, method: str, target: str, body: dict[str, Any] | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[int, Any]:
         all_headers = {**_default_headers(), "Accept": "application/json", **headers}
         data = b""
@@ -249,8 +237,7 @@ class AdminClient:
         if verify_message := getattr(error, "verify_message", ""):  # Avoids importing `ssl`.
             return UnreachableError(
                 f"cannot verify the certificate of {self.address}: {verify_message}",
-                "set $LB_CA to the CA certificate file, and use a host name that the certificate"
-                " covers",
+                "set $LB_CA to the CA certificate file, and use a host name that the certificate covers",
             )
         if reason := getattr(error, "reason", ""):
             return UnreachableError(
@@ -259,8 +246,7 @@ class AdminClient:
             )
         return UnreachableError(
             f"cannot connect to the admin API at {self.address}: {error.strerror or error}",
-            "check that the instance is running, or set its address with --admin, $LB_ADMIN or"
-            " admin.address",
+            "check that the instance is running, or set its address with --admin, $LB_ADMIN or admin.address",
         )
 
     def _probe_before_write(self, connection: HttpConnection, headers: dict[str, str]) -> None:
@@ -290,8 +276,7 @@ class AdminClient:
                 )
             return UnreachableError(f"{self.address} did not respond: {reason}", hint)
         return UnknownOutcomeError(
-            f"{self.address} did not respond, so the change may or may not have been applied:"
-            f" {reason}",
+            f"{self.address} did not respond, so the change may or may not have been applied: {reason}",
             "check with `lb status`, or repeat the command, which is safe",
         )
 
@@ -304,10 +289,7 @@ def _build_target(path: str, query: Query) -> str:
 def _default_headers() -> dict[str, str]:
     """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
     token = _load_token()
-    return {
-        "User-Agent": f"lb/{__version__}",
-        **({"Authorization": f"Bearer {token}"} if token else {}),
-    }
+    return {"User-Agent": f"lb/{__version__}", **({"Authorization": f"Bearer {token}"} if token else {})}
 
 
 def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
@@ -346,9 +328,7 @@ def _parse_json(raw: bytes, address: str) -> Any:
 
 
 def _not_admin_api_error(address: str) -> UnreachableError:
-    return UnreachableError(
-        f"the server at {address} is not an Accord admin API", "check the address"
-    )
+    return UnreachableError(f"the server at {address} is not an Accord admin API", "check the address")
 
 
 def _load_token() -> str:
@@ -414,8 +394,7 @@ def normalize_admin_address(text: str) -> str:
             parts = urlsplit("")
         if parts.scheme not in ("http", "https"):
             raise UsageError(
-                f'"{text}" is not a valid admin address',
-                "use https://host:port, host:port or unix:/path",
+                f'"{text}" is not a valid admin address', "use https://host:port, host:port or unix:/path"
             )
         text = parts.netloc
     host, colon, port = text.rpartition(":")
@@ -442,17 +421,10 @@ def send_write(
     }
     instance = find_admin()
     return instance.request(
-        method,
-        path,
-        body,
-        query=query,
-        headers={**option_headers, **(headers or {})},
-        timeout_s=timeout_s,
+        method, path, body, query=query, headers={**option_headers, **(headers or {})}, timeout_s=timeout_s
     )
 
 
 def api_path(*segments: str) -> str:
     """Join path segments, percent-encoding each one, including any slashes in it."""
-    return "/" + "/".join(
-        quote(segment, safe=":", errors="surrogateescape") for segment in segments
-    )
+    return "/" + "/".join(quote(segment, safe=":", errors="surrogateescape") for segment in segments)

@@ -9,27 +9,12 @@ from typing import Any, ClassVar, Final
 
 import click
 
-from lb.cli.admin_client import (
-    AdminClient,
-    ApiResponse,
-    ProblemError,
-    api_path,
-    find_admin,
-    send_write,
-)
+from lb.cli.admin_client import AdminClient, ApiResponse, ProblemError, api_path, find_admin, send_write
 from lb.cli.completion import backend_names, upstream_names
 from lb.cli.events import format_admin_state
 from lb.cli.lifecycle import poll_until
 from lb.cli.options import admin_options, combine_options, note_option, output_option, query_option
-from lb.cli.output import (
-    echo,
-    echo_err,
-    format_ms,
-    print_json,
-    print_result,
-    print_table,
-    wants_json,
-)
+from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.errors import OperatorError, UsageError
@@ -252,9 +237,7 @@ def export(upstream: str) -> None:
     echo("]")
     for each in data["backends"]:
         if each["state"] != "active":
-            echo_err(
-                f"{each['name'] or each['address']} is {each['state']}; the state is not exported"
-            )
+            echo_err(f"{each['name'] or each['address']} is {each['state']}; the state is not exported")
 
 
 @upstream.command("remove")
@@ -284,15 +267,10 @@ def remove_upstream(upstream: str) -> None:
     ),
 )
 @click.option(
-    "--weight",
-    type=click.IntRange(0, 1000),
-    help="Relative share of the upstream's traffic. Defaults to 1.",
+    "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic. Defaults to 1."
 )
 @click.option(
-    "--backup",
-    is_flag=True,
-    default=None,
-    help="Use the backend only when no primary backend is available.",
+    "--backup", is_flag=True, default=None, help="Use the backend only when no primary backend is available."
 )
 @click.option(
     "--name",
@@ -307,11 +285,7 @@ def remove_upstream(upstream: str) -> None:
     help="State of the backend. A new backend is active by default.",
 )
 @click.option(
-    "--label",
-    "labels",
-    type=LABEL,
-    multiple=True,
-    help="Label, written as key=value. Can be repeated.",
+    "--label", "labels", type=LABEL, multiple=True, help="Label, written as key=value. Can be repeated."
 )
 @click.option("--new", is_flag=True, help="Fail if the backend already exists.")
 @click.argument("upstream", shell_complete=upstream_names)
@@ -347,17 +321,11 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
         "(lease) is renewed within this time."
     ),
 )
+@click.option("--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic.")
 @click.option(
-    "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic."
+    "--backup/--no-backup", default=None, help="Use the backend only when no primary backend is available."
 )
-@click.option(
-    "--backup/--no-backup",
-    default=None,
-    help="Use the backend only when no primary backend is available.",
-)
-@click.option(
-    "--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name."
-)
+@click.option("--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name.")
 @click.option(
     "--label",
     "labels",
@@ -383,9 +351,7 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
             "nothing to set: no backend setting was given",
             "add --weight, --backup, --address, --ttl or --label",
         )
-    print_write_result(
-        send_write("PATCH", _backend_path(upstream, address), body), f"changed {address}"
-    )
+    print_write_result(send_write("PATCH", _backend_path(upstream, address), body), f"changed {address}")
 
 
 @backend.command()
@@ -509,10 +475,7 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
     except ProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
-            force = (
-                f"`lb backend force {to} {upstream} {address}` works without a quorum, on one"
-                " instance"
-            )
+            force = f"`lb backend force {to} {upstream} {address}` works without a quorum, on one instance"
             error.hint = "; ".join(filter(None, (error.hint, force)))
         raise
 
@@ -520,16 +483,12 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
 def print_write_result(response: ApiResponse, message: str) -> None:
     """Print the result of a write, and report instances that have not applied it yet."""
     data = response.data
-    print_result(
-        data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data)
-    )
+    print_result(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
 
 
 def _warn_if_not_applied(data: dict[str, Any]) -> None:
     if behind := data.get("behind"):
-        echo_err(
-            f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}"
-        )
+        echo_err(f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}")
     if unreachable := data.get("unreachable"):
         echo_err(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
     if behind or unreachable:
@@ -565,17 +524,14 @@ def _wait_drained(
         hint = "wait longer, or abort the requests with `lb backend remove --now`"
         if {NOT_APPLIED, NO_RESPONSE} & {*shown.values()}:
             hint = (
-                "instances that have not confirmed the drain may still send requests; see `lb"
-                " cluster status`"
+                "instances that have not confirmed the drain may still send requests; see `lb cluster status`"
             )
         raise OperatorError(f"{address} is not drained after {timeout_s:g} s: {details}", hint)
     unchecked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
     echo_err(f"{address} has no requests left{unchecked}")
 
 
-def _in_flight_by_member(
-    instance: AdminClient, upstream: str, address: str, revision: int
-) -> dict[str, str]:
+def _in_flight_by_member(instance: AdminClient, upstream: str, address: str, revision: int) -> dict[str, str]:
     """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
     data = instance.get(_backend_path(upstream, address), view="cluster").data
     remaining, standalone = {}, {**data, "revision": revision}

@@ -39,12 +39,8 @@ def cache() -> None:
     metavar="TAG",
     help="Cache tag that the backend set on the response. Repeat to match any of several tags.",
 )
-@click.option(
-    "--host", metavar="HOST", help="Host name to purge. Use *.HOST to match its subdomains."
-)
-@click.option(
-    "--path", metavar="PATH", help="Path prefix to purge. Use =PATH to match only that exact path."
-)
+@click.option("--host", metavar="HOST", help="Host name to purge. Use *.HOST to match its subdomains.")
+@click.option("--path", metavar="PATH", help="Path prefix to purge. Use =PATH to match only that exact path.")
 @click.option(
     "--route",
     metavar="ROUTE",
@@ -72,9 +68,7 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
             "no purge filter was given",
             "give --tag, --host, --path or --route; to purge everything, use --path /",
         )
-    summary = ", ".join(
-        f"{key} {' or '.join(tag) if key == 'tag' else filters[key]}" for key in filters
-    )
+    summary = ", ".join(f"{key} {' or '.join(tag) if key == 'tag' else filters[key]}" for key in filters)
     response = send_write("POST", "/v1/cache/purges", filters)
     print_write_result(response, f"purged: {summary}")
     if response.data.get("behind") or response.data.get("unreachable"):

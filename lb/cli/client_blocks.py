@@ -59,16 +59,13 @@ def _print_clients(data: dict[str, Any]) -> None:
     if data["unreachable"]:
         unreachable = ", ".join(data["unreachable"])
         echo_err(
-            "these instances are not counted because they are unreachable or not upgraded yet:"
-            f" {unreachable}"
+            f"these instances are not counted because they are unreachable or not upgraded yet: {unreachable}"
         )
 
 
 @client.command()
 @write_options
-@query_option(
-    "--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts."
-)
+@query_option("--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts.")
 @click.argument("client_", metavar="CLIENT")
 def block(client_: str) -> None:
     """Block a client temporarily on all instances.

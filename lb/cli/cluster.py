@@ -31,23 +31,14 @@ class ClusterCommands(LazyGroup):
             "Check whether the cluster keeps its quorum if this instance stops.",
         ),
         "backup": ("cluster_backup:backup", "Back up backends and other runtime state to a file."),
-        "restore": (
-            "cluster_backup:restore",
-            "Restore backends and other runtime state from a backup file.",
-        ),
+        "restore": ("cluster_backup:restore", "Restore backends and other runtime state from a backup file."),
         "cert": ("cluster_cert:cert", "Create a TLS certificate for a cluster member."),
-        "bootstrap": (
-            "cluster:found",
-            "Start a new cluster without waiting for all configured members.",
-        ),
+        "bootstrap": ("cluster:found", "Start a new cluster without waiting for all configured members."),
         "recover": (
             "cluster:recover",
             "Rebuild the cluster from this instance after a permanent loss of quorum.",
         ),
-        "bump-revision": (
-            "cluster:renumber",
-            "Bump the revision after restoring machines from snapshots.",
-        ),
+        "bump-revision": ("cluster:renumber", "Bump the revision after restoring machines from snapshots."),
     }
 
 
@@ -110,9 +101,7 @@ def add(name: str, address: str) -> None:
 @output_option
 @note_option
 @query_option(
-    "--force",
-    is_flag=True,
-    help="Remove the member even if the remaining voters would have no quorum.",
+    "--force", is_flag=True, help="Remove the member even if the remaining voters would have no quorum."
 )
 @click.argument("name", shell_complete=member_names)
 def remove(name: str) -> None:
@@ -163,8 +152,7 @@ def ok_to_stop() -> None:
     message = data.get("reason") or "it is safe to stop this instance"
     if not data["ok"]:
         message = (
-            "do not stop this instance now:"
-            f" {data.get('reason') or 'the cluster would lose its quorum'}"
+            f"do not stop this instance now: {data.get('reason') or 'the cluster would lose its quorum'}"
         )
     print_result(data, message, status=0 if data["ok"] else 1)
 
@@ -237,9 +225,7 @@ def recover(lost: str, yes: bool) -> None:
     )
     alive = data.get("alive", {}).items()
     print_result(
-        data,
-        message,
-        *(f"{name} is running but could no longer vote: {reason}" for name, reason in alive),
+        data, message, *(f"{name} is running but could no longer vote: {reason}" for name, reason in alive)
     )
 
 

@@ -94,9 +94,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     data = send_write("POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S).data
     messages = [f"restored (revision {data['revision']})"]
     if saved.get("locks"):
-        messages.append(
-            f"not restored: {len(saved['locks'])} locks; their owners must acquire them again"
-        )
+        messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     print_result({**data, "changes": changes}, *messages)
 
 
@@ -111,9 +109,7 @@ def diff_backup(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]
             continue
         if name not in old:
             yield f"+ {name}: a new upstream"
-        yield from _diff_backends(
-            name, _backends_by_key(old.get(name)), _backends_by_key(new[name])
-        )
+        yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
     yield from _diff_other_state(current, saved)
     if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
         yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
@@ -135,9 +131,7 @@ def _diff_other_state(current: dict[str, Any], saved: dict[str, Any]) -> Iterato
 
 def _format_split(split: dict[str, Any] | None) -> str:
     shares = split["shares"] if split else ()
-    return (
-        ", ".join(f"{name}={share * 100:g}%" for name, share in shares) or "as in the config file"
-    )
+    return ", ".join(f"{name}={share * 100:g}%" for name, share in shares) or "as in the config file"
 
 
 def _diff_backends(
@@ -183,8 +177,7 @@ def _read_backup(file: str) -> dict[str, Any]:
         ) from None
     if not isinstance(data, dict) or not isinstance(data.get("upstreams"), dict):
         raise UsageError(
-            f"{file} is not a valid backup: it has no upstreams",
-            "use a file written by `lb cluster backup`",
+            f"{file} is not a valid backup: it has no upstreams", "use a file written by `lb cluster backup`"
         )
     return data
 

@@ -77,27 +77,18 @@ def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
     directory = Path(ca_dir)
     ca_created = _create_ca(directory)
     expires = _create_member_cert(directory, name, days, renew)
-    files = {
-        kind: str(directory / f"{name}.{suffix}")
-        for kind, suffix in (("cert", "pem"), ("key", "key"))
-    }
+    files = {kind: str(directory / f"{name}.{suffix}") for kind, suffix in (("cert", "pem"), ("key", "key"))}
     files["ca"] = str(directory / "cluster-ca.pem")
     if wants_json():
         print_json({"name": name, **files, "expires": expires.isoformat(), "new_ca": ca_created})
         return
     if ca_created:
         echo_err(
-            f"created the cluster CA: {directory}/cluster-ca.pem and cluster-ca.key (keep this key"
-            " secret)"
+            f"created the cluster CA: {directory}/cluster-ca.pem and cluster-ca.key (keep this key secret)"
         )
     echo_err(f"created {files['cert']} and {files['key']}, valid until {expires:%Y-%m-%d}")
-    echo_err(
-        f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and add this to its config"
-        " file:"
-    )
-    tls = ", ".join(
-        f"{kind} = {json.dumps(os.path.basename(path))}" for kind, path in files.items()
-    )
+    echo_err(f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and add this to its config file:")
+    tls = ", ".join(f"{kind} = {json.dumps(os.path.basename(path))}" for kind, path in files.items())
     echo("[cluster]")
     echo(f"tls = {{ {tls} }}")
 
@@ -109,9 +100,7 @@ def _create_ca(directory: Path) -> bool:
         return False
     for old, new in CA_FILES.items():
         if (directory / old).exists():  # Existing members would not trust a new CA.
-            raise OperatorError(
-                rename_message(old, new), f"rename {directory / old} to {new}, and try again"
-            )
+            raise OperatorError(rename_message(old, new), f"rename {directory / old} to {new}, and try again")
     if pem.exists() or key.exists():
         missing = key if pem.exists() else pem
         raise OperatorError(
@@ -176,9 +165,7 @@ def _build_ca_cert(private_key: EllipticCurvePrivateKey) -> x509.Certificate:
         .public_key(private_key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(key_usage(signs_certificates=True), critical=True)
-        .add_extension(
-            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
-        )
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
     )
     return builder.sign(private_key, hashes.SHA256())
 
@@ -201,9 +188,7 @@ def _build_member_cert(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(
-            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
-        )
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
         .add_extension(issuer_key_id, critical=False)
     )
     return builder.sign(ca_key, hashes.SHA256())
@@ -246,9 +231,7 @@ def generate_key() -> EllipticCurvePrivateKey:
 def key_to_pem(key: EllipticCurvePrivateKey) -> bytes:
     """Encode a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 

@@ -35,15 +35,12 @@ def describe_cluster(status: dict[str, Any]) -> Iterator[str]:
             yield "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
         case "halted":
             yield (
-                "this instance has stopped applying cluster changes:"
-                f" {status.get('detail') or 'see its log'}"
+                f"this instance has stopped applying cluster changes: {status.get('detail') or 'see its log'}"
             )
             yield from _describe_stale_routing(status)
         case other:
             yield (
-                f"{other}:"
-                " "
-                f"{status.get('detail') or 'this version of the CLI does not recognize that state'}"
+                f"{other}: {status.get('detail') or 'this version of the CLI does not recognize that state'}"
             )
 
 
@@ -64,10 +61,7 @@ def cluster_warnings(cluster: dict[str, Any]) -> Iterator[str]:
         yield from filter(None, [cluster.get("detail")])
         return
     if state == "forming" and cluster["revision"]:
-        yield (
-            "not joined to the cluster: routing with the LAST KNOWN "
-            f"backends, {_format_age(cluster)}"
-        )
+        yield (f"not joined to the cluster: routing with the LAST KNOWN backends, {_format_age(cluster)}")
         yield "run `lb cluster status` to see why"
         return
     if state == "forming":
@@ -77,10 +71,7 @@ def cluster_warnings(cluster: dict[str, Any]) -> Iterator[str]:
         )
         return
     headline = _ALARMS.get(state, f"CLUSTER IS UNHEALTHY ({state})")
-    yield (
-        f"{headline}: routing with the LAST KNOWN backends, "
-        f"{_format_age(cluster)}; writes are refused"
-    )
+    yield (f"{headline}: routing with the LAST KNOWN backends, {_format_age(cluster)}; writes are refused")
     yield "run `lb cluster status` to see what to do"
 
 
@@ -95,9 +86,7 @@ _ALARMS = {
 
 def _format_age(cluster: dict[str, Any]) -> str:
     age = cluster.get("age_s") or 0.0
-    return (
-        f"last confirmed {format_age(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
-    )
+    return f"last confirmed {format_age(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
 
 
 def list_members(status: dict[str, Any]) -> list[dict[str, Any]]:
@@ -119,10 +108,7 @@ def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
             yield "two voters: the cluster cannot tolerate a failure; add a third voter"
         case count:
             full = [each["name"] for each in voters if "disk-full" in (each.get("alarms") or {})]
-            summary = (
-                f"{count} voters: the cluster can tolerate {tolerance} "
-                f"failure{'s' * (tolerance != 1)}"
-            )
+            summary = f"{count} voters: the cluster can tolerate {tolerance} failure{'s' * (tolerance != 1)}"
             yield summary + (f", but the disk is full on {', '.join(full)}" * bool(full))
     for each in members:
         yield from _describe_member(each)
@@ -159,8 +145,7 @@ def _describe_member(member: dict[str, Any]) -> Iterator[str]:
 def _describe_forming(status: dict[str, Any]) -> Iterator[str]:
     if status.get("store"):
         yield (
-            f"not registered in {status['store']} yet; this instance keeps routing with its current"
-            " backends"
+            f"not registered in {status['store']} yet; this instance keeps routing with its current backends"
         )
         yield from filter(None, [status.get("detail")])
         return
@@ -206,7 +191,4 @@ def _describe_no_quorum(status: dict[str, Any]) -> Iterator[str]:
 def _describe_stale_routing(status: dict[str, Any]) -> Iterator[str]:
     age = status.get("age_s") or 0.0
     known = f", last confirmed {format_age(age)} ago" if age >= 1 else ""
-    yield (
-        f"traffic is still routed with the last known backends{known} (revision"
-        f" {status['revision']})"
-    )
+    yield (f"traffic is still routed with the last known backends{known} (revision {status['revision']})")

@@ -21,9 +21,7 @@ Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 def _make_completer(names: Callable[[AdminClient, click.Context], Iterable[str]]) -> Completer:
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
         with suppress(AccordError, KeyError, TypeError):  # On error, offer no completions.
-            instance = find_admin(
-                ctx.meta.get(META_PREFIX + "admin"), ctx.meta.get(META_PREFIX + "config")
-            )
+            instance = find_admin(ctx.meta.get(META_PREFIX + "admin"), ctx.meta.get(META_PREFIX + "config"))
             found = [name for name in names(instance, ctx) if name.startswith(incomplete)]
             # Skip names with control characters, because the shell prints them unescaped.
             return [name for name in found if name == sanitize(name)]

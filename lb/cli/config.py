@@ -54,9 +54,7 @@ def init(file: str) -> None:
         ) from None
     except OSError as error:
         raise OperatorError(f"cannot write {file}: {error.strerror}") from None
-    echo_err(
-        f"wrote {file}; validate it with `lb check -c {file}`, then start with `lb run -c {file}`"
-    )
+    echo_err(f"wrote {file}; validate it with `lb check -c {file}`, then start with `lb run -c {file}`")
 
 
 @click.command()
@@ -89,9 +87,7 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
         raise click.UsageError("--as requires an existing FILE to validate")
     path = find_config(config or place or file, os.environ)
     try:
-        loaded = load(
-            path, os.environ, draft=CandidateFile(place, file) if place and file else None
-        )
+        loaded = load(path, os.environ, draft=CandidateFile(place, file) if place and file else None)
         if os.geteuid() == 0 and not place:
             extra = _validate_as_service_user(path, loaded.config)
             loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *extra))))
@@ -124,9 +120,7 @@ def _validate_as_service_user(path: str, config: Config) -> list[str]:
             load(path, os.environ)
     except ConfigErrors as error:
         credential_prefixes = tuple(f"{each}: " for each in user.credential_files)
-        if found := [
-            each for each in error.problems if not each.message.startswith(credential_prefixes)
-        ]:
+        if found := [each for each in error.problems if not each.message.startswith(credential_prefixes)]:
             raise ConfigErrors(found) from None
     except PermissionError:
         pass  # In a container, root may not be allowed to switch users.
@@ -228,9 +222,7 @@ def doc(key: str) -> None:
 @config.command()
 @admin_options
 @output_option
-@query_option(
-    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
-)
+@query_option("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 

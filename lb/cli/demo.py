@@ -147,8 +147,7 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
         zip(letters, find_free_ports(backend_port, len(letters), {*fixed, *peers}), strict=True)
     )
     nodes = [
-        DemoInstance(name, proxy + index, admin + index, peers[index])
-        for index, name in enumerate(names)
+        DemoInstance(name, proxy + index, admin + index, peers[index]) for index, name in enumerate(names)
     ]
     check_ports_free(nodes, "lb demo --cluster" if cluster else "lb demo")
     directory = tempfile.mkdtemp(prefix="lb-demo-")
@@ -164,9 +163,7 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
 def check_ports_free(nodes: Sequence[DemoInstance], command: str) -> None:
     """Raise StartError if a port is in use, with a specific message if Accord is using it."""
     offset = 100 if max(nodes[-1].proxy, nodes[-1].admin) < 65_000 else -100
-    suggestion = (
-        f"{command} --port {nodes[0].proxy + offset} --admin-port {nodes[0].admin + offset}"
-    )
+    suggestion = f"{command} --port {nodes[0].proxy + offset} --admin-port {nodes[0].admin + offset}"
     for node in nodes:
         for port in (node.proxy, node.admin):
             if _is_port_free(port):
@@ -183,9 +180,7 @@ def check_ports_free(nodes: Sequence[DemoInstance], command: str) -> None:
             )
 
 
-def write_config_files(
-    directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
-) -> None:
+def write_config_files(directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]) -> None:
     """Write each instance's config file and the cluster secret."""
     secret = Path(directory, "secret")
     secret.touch(0o600)
@@ -210,9 +205,7 @@ def render_config(
             for letter in BACKEND_NAMES
         ),
         log=f'output = "{directory}/{node.name}.log"\n' if node.peer else "",
-        group=CLUSTER_TEMPLATE.format(peer=node.peer, members=members, folder=directory)
-        if node.peer
-        else "",
+        group=CLUSTER_TEMPLATE.format(peer=node.peer, members=members, folder=directory) if node.peer else "",
     )
 
 
@@ -227,8 +220,7 @@ def find_free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
         if len(found) == count:
             return tuple(found)
     raise StartError(
-        f"cannot find {count} free ports starting at {first}",
-        "choose another range with --backend-port",
+        f"cannot find {count} free ports starting at {first}", "choose another range with --backend-port"
     )
 
 
@@ -245,9 +237,7 @@ def _is_port_free(port: int) -> bool:
 class DemoSupervisor:
     """Supervises the demo's backends and instances, and prints what happens to them."""
 
-    def __init__(
-        self, directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
-    ) -> None:
+    def __init__(self, directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]) -> None:
         self._directory = directory
         self._nodes = {each.name: each for each in nodes}
         self._backend_ports = backend_ports
@@ -291,16 +281,10 @@ class DemoSupervisor:
         return await _spawn_module(*args, stdin=PIPE)
 
     async def _start_instance(self, name: str) -> Process:
-        return await _spawn_module(
-            "lb.cli.demo", str(Path(self._directory, f"{name}.toml")), stdin=DEVNULL
-        )
+        return await _spawn_module("lb.cli.demo", str(Path(self._directory, f"{name}.toml")), stdin=DEVNULL)
 
     async def _restart_on_exit(
-        self,
-        kind: str,
-        name: str,
-        running: dict[str, Process],
-        start: Callable[[str], Awaitable[Process]],
+        self, kind: str, name: str, running: dict[str, Process], start: Callable[[str], Awaitable[Process]]
     ) -> None:
         """
         Restart a process whenever it exits. An instance that exits with an error ends the demo.
@@ -314,9 +298,7 @@ class DemoSupervisor:
             print_progress(f"{kind} {name} exited; restarting it in {RESTART_DELAY_S:.0f} s")
             await asyncio.sleep(RESTART_DELAY_S)
             running[name] = await start(name)
-            print_progress(
-                f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}"
-            )
+            print_progress(f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}")
 
     async def _send_traffic(self, node: DemoInstance) -> None:
         while True:
@@ -335,8 +317,7 @@ class DemoSupervisor:
                     announced = True
             elif leader and leader != self._leader:
                 print_progress(
-                    f"instance {leader} is now the leader; to kill it: kill -9"
-                    f" {self._instances[leader].pid}"
+                    f"instance {leader} is now the leader; to kill it: kill -9 {self._instances[leader].pid}"
                 )
             elif not announced and loop.time() - started > START_TIMEOUT_S:
                 print_progress(f"the demo is not ready yet; logs are in {self._directory}")
@@ -350,13 +331,10 @@ class DemoSupervisor:
 
         Every reporting instance must also know at least `voters` voters.
         """
-        statuses = [
-            each for node in self._nodes.values() if (each := await _fetch_cluster_status(node))
-        ]
+        statuses = [each for node in self._nodes.values() if (each := await _fetch_cluster_status(node))]
         leaders = {str(each["leader"]) for each in statuses}
         formed = all(
-            sum(member["role"] == "voter" for member in each["members"]) >= voters
-            for each in statuses
+            sum(member["role"] == "voter" for member in each["members"]) >= voters for each in statuses
         )
         has_majority = len(statuses) > len(self._nodes) // 2
         return leaders.pop() if formed and len(leaders) == 1 and has_majority else ""
@@ -407,10 +385,7 @@ async def _fetch_cluster_status(node: DemoInstance) -> dict[str, Any] | None:
 async def _spawn_module(*args: str, stdin: int) -> Process:
     """Run `python -m` with `args` in a new process group, which Ctrl-C does not reach."""
     return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", *args),
-        stdin=stdin,
-        env=child_environment(),
-        process_group=0,
+        *(sys.executable, "-m", *args), stdin=stdin, env=child_environment(), process_group=0
     )
 
 

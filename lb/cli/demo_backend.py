@@ -85,9 +85,7 @@ async def _bind(letter: str, port: int) -> asyncio.Server:
             return await loop.create_server(lambda: DemoBackendProtocol(letter), "127.0.0.1", port)
         except OSError as error:
             if loop.time() > deadline:
-                raise StartError(
-                    f"backend {letter} cannot listen on port {port}: {error}"
-                ) from None
+                raise StartError(f"backend {letter} cannot listen on port {port}: {error}") from None
         await asyncio.sleep(0.1)  # An outgoing connection may have just used this port.
 
 

@@ -29,9 +29,7 @@ from lb.cli.param_types import HEADER
     help="Listener that receives the request. By default, the URL's port selects it.",
 )
 @click.option(
-    "--client",
-    metavar="ADDRESS",
-    help="Client IP address to assume for traffic splits and plugins.",
+    "--client", metavar="ADDRESS", help="Client IP address to assume for traffic splits and plugins."
 )
 @click.argument("method", metavar="METHOD|URL|ID")
 @click.argument("url", required=False)
@@ -110,14 +108,10 @@ def _print_request_record(data: dict[str, Any]) -> None:
     for attempt in data["tries"]:
         at = f" at {attempt['endpoint']}" if "endpoint" in attempt else ""
         echo(
-            f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after "
-            f"{attempt['duration_ms']:.1f} ms"
+            f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after {attempt['duration_ms']:.1f} ms"
         )
     if data["upstream"] and data["candidates"]:
-        echo(
-            f"upstream  {data['upstream']}, {_format_balancing(data)}; backends "
-            "at the time of the request:"
-        )
+        echo(f"upstream  {data['upstream']}, {_format_balancing(data)}; backends at the time of the request:")
         _print_candidates(data)
 
 
@@ -125,11 +119,7 @@ def _format_cache_entry(worker: dict[str, Any]) -> str:
     """Describe a worker's cached response, or why it has none."""
     for entry in worker["kept"]:
         ttl_s = entry["left_s"]
-        freshness = (
-            f"fresh for another {ttl_s} s"
-            if ttl_s > 0
-            else "stale: the next request revalidates it"
-        )
+        freshness = f"fresh for another {ttl_s} s" if ttl_s > 0 else "stale: the next request revalidates it"
         return f"cached, {entry['age_s']} s old, {freshness}"
     if worker["reason"]:
         return f"the last response was not cached: {'; '.join(worker['reason'])}"

@@ -76,9 +76,7 @@ class HttpConnection:
         if "chunked" in fields.get("transfer-encoding", "").lower():
             return status, self._read_chunked_body(max_bytes)
         if "content-length" in fields:
-            return status, self._read_exactly(
-                min(max_bytes, _parse_int(fields["content-length"], 10))
-            )
+            return status, self._read_exactly(min(max_bytes, _parse_int(fields["content-length"], 10)))
         self.will_close = True
         return status, self._reader.read(max_bytes)
 

@@ -53,9 +53,7 @@ def status(wait: str | None, within: float | None) -> None:
       lb status --wait ready 60s
     """
     if within is not None and wait is None:
-        raise UsageError(
-            "a duration requires --wait ready", "for example: lb status --wait ready 60s"
-        )
+        raise UsageError("a duration requires --wait ready", "for example: lb status --wait ready 60s")
     instance = find_admin()
     if wait:
         wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
@@ -70,19 +68,12 @@ def status(wait: str | None, within: float | None) -> None:
 @click.command()
 @admin_options
 @output_option
+@query_option("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
 @query_option(
-    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
+    "--undo", expose=True, is_flag=True, help="Restore the config that was active before the last reload."
 )
 @query_option(
-    "--undo",
-    expose=True,
-    is_flag=True,
-    help="Restore the config that was active before the last reload.",
-)
-@query_option(
-    "--force",
-    is_flag=True,
-    help="Reload even if that leaves an upstream without an active backend.",
+    "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
 )
 @note_option
 def reload(dry_run: bool, undo: bool) -> None:
@@ -122,9 +113,7 @@ def reload(dry_run: bool, undo: bool) -> None:
     help="Maximum time to wait for in-flight requests. Defaults to node.drain_timeout.",
 )
 @click.option(
-    "--no-wait",
-    is_flag=True,
-    help="Return immediately instead of waiting for the instance to exit.",
+    "--no-wait", is_flag=True, help="Return immediately instead of waiting for the instance to exit."
 )
 def stop(drain: float | None, no_wait: bool) -> None:
     """Shut down the instance gracefully.
@@ -146,9 +135,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
     # Just after an upgrade, the previous version drains first, so allow for two drains.
     timeout_s = data["grace_s"] + 2 * data["drain_s"] + STOP_MARGIN_S
     if not poll_until(lambda: _has_exited(instance, data["pid"]), timeout_s):
-        raise OperatorError(
-            f"the instance is still running after {timeout_s:.0f} s", "check its log"
-        )
+        raise OperatorError(f"the instance is still running after {timeout_s:.0f} s", "check its log")
     echo_err("stopped")
 
 
@@ -209,9 +196,7 @@ def print_reload(data: dict[str, Any], dry_run: bool) -> None:
             "file; to apply the file, run `lb config sync`"
         )
     for each in data.get("refused", []):
-        echo_err(
-            f"refused: {each['upstream']} keeps its backends: {each.get('detail', each['reason'])}"
-        )
+        echo_err(f"refused: {each['upstream']} keeps its backends: {each.get('detail', each['reason'])}")
     if pending := data.get("pending"):
         echo_err(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
     message = "done" if data.get("changed") else "done, nothing changed in the config"
@@ -231,14 +216,8 @@ def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
     with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
         poll_until(all_checked, FIRST_CHECK_WAIT_S)
     for each in upstreams:
-        if (
-            each["configured"]
-            and each["backends"]
-            and not any(b["usable"] for b in each["backends"])
-        ):
-            echo_err(
-                f"warning: {each['name']} has no usable backend now (see `lb status`){undo_hint}"
-            )
+        if each["configured"] and each["backends"] and not any(b["usable"] for b in each["backends"]):
+            echo_err(f"warning: {each['name']} has no usable backend now (see `lb status`){undo_hint}")
 
 
 def _has_exited(instance: AdminClient, pid: int) -> bool:
@@ -268,19 +247,13 @@ def is_local_instance(pid: int) -> bool:
 
 def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None:
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
-    echo(
-        f"{data['name']}  {colourize(state)}  version {data['version']}  up"
-        f" {format_age(data['uptime_s'])}"
-    )
+    echo(f"{data['name']}  {colourize(state)}  version {data['version']}  up {format_age(data['uptime_s'])}")
     if data["not_ready_reason"]:
         echo(f"  not ready: {data['not_ready_reason']}")
     _print_config(data)
     up = sum(worker["up"] for worker in data["workers"])
     restarts = sum(worker["restarts"] for worker in data["workers"])
-    echo(
-        f"workers    {up} of {len(data['workers'])} up"
-        + (f", restarts: {restarts}" if restarts else "")
-    )
+    echo(f"workers    {up} of {len(data['workers'])} up" + (f", restarts: {restarts}" if restarts else ""))
     _print_recent_changes(data["changed"])
     _print_cluster(data)
     _print_traffic(data["traffic"])
@@ -292,10 +265,7 @@ def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None
     for line in (*warnings, *cert_errors[:CERTS_LISTED_MAX]):
         echo(f"  {line}")
     if len(cert_errors) > CERTS_LISTED_MAX:
-        echo(
-            f"  and {len(cert_errors) - CERTS_LISTED_MAX} more certificates; see `lb status -o"
-            " json`"
-        )
+        echo(f"  and {len(cert_errors) - CERTS_LISTED_MAX} more certificates; see `lb status -o json`")
     for each in data["forced"]:
         echo(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance only")
     for upstream in upstreams:
@@ -325,8 +295,7 @@ def _print_local_config_note(config: dict[str, Any]) -> None:
     if config["own_file_differs"]:
         comparison = "differ from the rollout (see `lb config diff`)"
     echo(
-        f"  only the per-instance sections of {config['files'][0]} are used; its other settings"
-        f" {comparison}"
+        f"  only the per-instance sections of {config['files'][0]} are used; its other settings {comparison}"
     )
     if config["on_disk"] not in ("same", "changed"):
         echo(f"  that file is {config['on_disk']}")

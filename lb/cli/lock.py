@@ -164,12 +164,7 @@ class HeldLock:
             self.renewed_at = now()
             try:
                 response = self._instance.request(
-                    "PUT",
-                    self._path,
-                    body,
-                    query=query,
-                    headers=key,
-                    timeout_s=wait + REQUEST_TIMEOUT_S,
+                    "PUT", self._path, body, query=query, headers=key, timeout_s=wait + REQUEST_TIMEOUT_S
                 )
             except (UnknownOutcomeError, ProblemError) as error:
                 if error.exit_status != UnknownOutcomeError.exit_status or not remaining:
@@ -191,8 +186,7 @@ class HeldLock:
             self._instance.request("DELETE", self._path, query=query, timeout_s=remaining)
         except AccordError as error:
             echo_err(
-                f"cannot release lock {self._name}, so it is held until its TTL expires:"
-                f" {error.message}"
+                f"cannot release lock {self._name}, so it is held until its TTL expires: {error.message}"
             )
 
     def _renew(self) -> None:
@@ -273,9 +267,7 @@ def _is_process_group_alive(group: int) -> bool:
 @contextmanager
 def _forward_signals(send: Any) -> Iterator[None]:
     """Forward termination signals to the command."""
-    previous = {
-        signum: signal.signal(signum, lambda got, _: send(got)) for signum in FORWARDED_SIGNALS
-    }
+    previous = {signum: signal.signal(signum, lambda got, _: send(got)) for signum in FORWARDED_SIGNALS}
     try:
         yield
     finally:

@@ -18,9 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 META_PREFIX: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
 QUERY_META_KEY: Final = "lb.cli.query"
-CONFIG_HELP: Final = (
-    "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
-)
+CONFIG_HELP: Final = "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
 
 
 def get_option(name: str) -> Any:
@@ -64,9 +62,7 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 admin_options = combine_options(
     context_option(
-        "--admin",
-        metavar="URL",
-        help="Address of the admin API: http(s)://host:port or unix:/path.",
+        "--admin", metavar="URL", help="Address of the admin API: http(s)://host:port or unix:/path."
     ),
     context_option(
         "-c",
@@ -77,10 +73,7 @@ admin_options = combine_options(
     context_option(
         "--ca",
         metavar="FILE",
-        help=(
-            "CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the"
-            " system's CAs."
-        ),
+        help=("CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the system's CAs."),
     ),
 )
 output_option = context_option(
@@ -92,9 +85,6 @@ output_option = context_option(
     help="Output format.",
 )
 note_option = query_option(
-    "--note",
-    default="",
-    metavar="TEXT",
-    help="Reason for the change, recorded in the change history.",
+    "--note", default="", metavar="TEXT", help="Reason for the change, recorded in the change history."
 )
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -20,9 +20,7 @@ class Duration(click.ParamType[float]):
 
     name = "duration"
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Parse a duration such as `250ms`, `20s` or `1m30s`."""
         if isinstance(value, float):
             return value
@@ -32,9 +30,7 @@ class Duration(click.ParamType[float]):
             return 0.0
         if not text or "".join(number + unit for number, unit in parts) != text:
             self.fail(
-                f'"{text}" is not a duration; use a number with a unit, such as 20s or 1m30s',
-                param,
-                ctx,
+                f'"{text}" is not a duration; use a number with a unit, such as 20s or 1m30s', param, ctx
             )
         return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
 
@@ -44,9 +40,7 @@ class DurationOrAll(click.ParamType[float | str]):
 
     name = "duration or all"
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float | str:
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
         """Parse `all` or a duration."""
         return "all" if value == "all" else DURATION.convert(value, param, ctx)
 

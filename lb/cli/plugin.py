@@ -83,10 +83,7 @@ def list_(path: str | None) -> None:
         except ConfigErrors as error:  # Probably a wrong plugin name, which this list helps fix.
             if path is not None:
                 raise
-            echo_err(
-                f"warning: listing only built-in plugins because {error.problems[0].file} has"
-                " errors"
-            )
+            echo_err(f"warning: listing only built-in plugins because {error.problems[0].file} has errors")
         else:
             directories, enable = config.plugins.dirs, config.plugins.enable
             for key_path, use in iter_plugin_entries(config.plugins, config.listener, config.route):
@@ -122,9 +119,7 @@ def list_(path: str | None) -> None:
     "--settings",
     metavar="TOML",
     default="",
-    help=(
-        "Plugin settings in TOML, as in the config file. Separate several settings with semicolons."
-    ),
+    help=("Plugin settings in TOML, as in the config file. Separate several settings with semicolons."),
 )
 @output_option
 def check(file: str, settings: str) -> None:
@@ -153,9 +148,7 @@ def check(file: str, settings: str) -> None:
                     file=file,
                 )
         cls = load_plugin_class(found.to_dict(), names[0]) if names else None
-        timings = (
-            None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
-        )
+        timings = None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
     except PluginError as error:
         raise ConfigErrors([error_to_problem(error)]) from None
     if wants_json():
@@ -199,10 +192,7 @@ def new(name: str, folder: str) -> None:
     stem = name.replace("-", "_")
     cls = "".join(part.capitalize() for part in stem.split("_"))
     directory = Path(folder)
-    files = {
-        directory / f"{stem}.py": PLUGIN_TEMPLATE,
-        directory / f"test_{stem}.py": TEST_TEMPLATE,
-    }
+    files = {directory / f"{stem}.py": PLUGIN_TEMPLATE, directory / f"test_{stem}.py": TEST_TEMPLATE}
     existing = [str(each) for each in files if each.exists()]
     if existing:
         raise OperatorError(f"{existing[0]} already exists", "choose another name")
@@ -215,10 +205,7 @@ def new(name: str, folder: str) -> None:
     except OSError as error:
         raise OperatorError(f"cannot write to {directory}: {error.strerror}") from None
     echo_err(f"wrote {', '.join(map(str, files))}")
-    echo_err(
-        f"test it with `lb plugin check {directory / f'{stem}.py'}` and "
-        f"`python -m pytest {directory}`"
-    )
+    echo_err(f"test it with `lb plugin check {directory / f'{stem}.py'}` and `python -m pytest {directory}`")
     echo_err(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
 
 
@@ -260,9 +247,7 @@ def _run_sample_requests(
         key = ".".join(map(str, first["loc"]))
         message = f"{key}: {first['msg']}" if key else first["msg"]
         raise PluginError(
-            f"invalid plugin settings: {message}",
-            "pass settings with --settings 'key = \"value\"'",
-            file,
+            f"invalid plugin settings: {message}", "pass settings with --settings 'key = \"value\"'", file
         )
     timings: dict[str, tuple[int, float]] = {}
     head = SAMPLE_REQUESTS[0]

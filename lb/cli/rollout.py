@@ -24,9 +24,7 @@ JsonDict = dict[str, Any]
 class RolloutGroup(CommandGroup):
     """The `lb rollout` group, with hints for command names that users often try."""
 
-    SUGGESTIONS: ClassVar[dict[str, str]] = dict.fromkeys(
-        ("start", "deploy", "new"), "rollout apply"
-    )
+    SUGGESTIONS: ClassVar[dict[str, str]] = dict.fromkeys(("start", "deploy", "new"), "rollout apply")
 
 
 @click.group(cls=RolloutGroup)
@@ -47,13 +45,10 @@ def rollout() -> None:
 @click.option(
     "--confirm-within",
     type=DURATION,
-    help="Restore the previous config automatically unless `lb rollout confirm` is run "
-    "within this time.",
+    help="Restore the previous config automatically unless `lb rollout confirm` is run within this time.",
 )
 @query_option(
-    "--force",
-    is_flag=True,
-    help="Apply the config even if it leaves an upstream without an active backend.",
+    "--force", is_flag=True, help="Apply the config even if it leaves an upstream without an active backend."
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 def apply(file: str, confirm_within: float | None) -> None:
@@ -133,8 +128,7 @@ def history() -> None:
         for each in rollouts
     ]
     print_result(
-        rollouts,
-        lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows),
+        rollouts, lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows)
     )
 
 
@@ -189,8 +183,7 @@ def detach() -> None:
     data = _finish_rollout("detach")
     print_result(
         data,
-        f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own"
-        " config file",
+        f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own config file",
     )
 
 
@@ -212,9 +205,7 @@ def _print_status(data: JsonDict) -> None:
     if active is None:
         echo_err("no rollout is active: each instance uses its own config file")
     else:
-        echo(
-            f"rollout {active['id']}  {active['state']}  {active['name']}, {_format_author(active)}"
-        )
+        echo(f"rollout {active['id']}  {active['state']}  {active['name']}, {_format_author(active)}")
         if active["changed"]:
             echo(f"  changed: {active['changed']}")
         _print_confirm_deadline(active)
@@ -254,9 +245,7 @@ def _print_confirm_deadline(record: JsonDict) -> None:
     if "confirm_by" in record:
         remaining = format_age(max(record["confirm_by"] - datetime.now().timestamp(), 0))
         at = format_utc(record["confirm_by"])
-        echo_err(
-            f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`"
-        )
+        echo_err(f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`")
 
 
 def _exit_by_member_status(members: JsonDict, rollout_id: int, *, verbose: bool = True) -> None:
@@ -265,9 +254,7 @@ def _exit_by_member_status(members: JsonDict, rollout_id: int, *, verbose: bool 
     """
     behind = {name: each for name, each in members.items() if each.get("rollout") != rollout_id}
     for name, each in behind.items() if verbose else ():
-        echo_err(
-            f"{name} has not applied the rollout: {_format_member_problem(each) or 'still pending'}"
-        )
+        echo_err(f"{name} has not applied the rollout: {_format_member_problem(each) or 'still pending'}")
     click.get_current_context().exit(1 if behind else 0)
 
 

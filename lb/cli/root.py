@@ -18,9 +18,7 @@ from lb.errors import AccordError, OperatorError, error_reason
 from lb.renames import FLAGS, new_command, rename_message
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
-LEADING_OPTIONS_KEY = (
-    "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
-)
+LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
 WRITE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
@@ -90,9 +88,7 @@ class LazyGroup(CommandGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command, or None if the name is unknown."""
         target = (
-            self.LAZY_COMMANDS[cmd_name][0]
-            if cmd_name in self.LAZY_COMMANDS
-            else self.HIDDEN.get(cmd_name)
+            self.LAZY_COMMANDS[cmd_name][0] if cmd_name in self.LAZY_COMMANDS else self.HIDDEN.get(cmd_name)
         )
         if target is None:
             return None
@@ -111,44 +107,26 @@ class RootGroup(LazyGroup):
     """The top-level `lb` group. It turns expected errors into a message and an exit status."""
 
     LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
-        "demo": (
-            "run:demo",
-            "Run a local demo with sample backends, traffic and the dashboard.",
-        ),
+        "demo": ("run:demo", "Run a local demo with sample backends, traffic and the dashboard."),
         "run": ("run:run", "Start an instance in the foreground."),
         "init": ("config:init", "Write a sample config file with explanatory comments."),
         "check": ("config:check", "Validate a config file and report all errors."),
         "config": ("config:config", "Show, compare and look up configuration settings."),
-        "status": (
-            "lifecycle:status",
-            "Show the status of the instance, or wait until it is ready.",
-        ),
+        "status": ("lifecycle:status", "Show the status of the instance, or wait until it is ready."),
         "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
         "reload": ("lifecycle:reload", "Reload the config file without dropping requests."),
         "stop": ("lifecycle:stop", "Shut down the instance gracefully."),
-        "upgrade": (
-            "upgrade:upgrade",
-            "Switch to the installed version without dropping requests.",
-        ),
+        "upgrade": ("upgrade:upgrade", "Switch to the installed version without dropping requests."),
         "explain": (
             "explain:explain",
             "Explain how a request would be routed, or how a recent request was handled.",
         ),
         "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
-        "store": (
-            "store:store",
-            "Move the cluster state to or from an external store such as etcd.",
-        ),
-        "cluster": (
-            "cluster:group",
-            "Inspect the cluster, manage its members, and back up or recover it.",
-        ),
+        "store": ("store:store", "Move the cluster state to or from an external store such as etcd."),
+        "cluster": ("cluster:group", "Inspect the cluster, manage its members, and back up or recover it."),
         "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
-        "client": (
-            "client_blocks:client",
-            "List the busiest clients, and block or unblock clients.",
-        ),
+        "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
         "cache": ("cache:cache", "Purge cached responses on all instances."),
         "lock": ("lock:lock", "Manage distributed locks."),
         "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),

@@ -29,10 +29,7 @@ PORT = click.IntRange(1, 65535)
 @click.command()
 @click.option("-c", "--config", metavar="FILE", help=CONFIG_HELP)
 @click.option(
-    "--listen",
-    metavar="ADDRESS",
-    multiple=True,
-    help="Address to listen on, such as :8080. Can be repeated.",
+    "--listen", metavar="ADDRESS", multiple=True, help="Address to listen on, such as :8080. Can be repeated."
 )
 @click.option(
     "--to",
@@ -41,9 +38,7 @@ PORT = click.IntRange(1, 65535)
     help="Address of a backend. Can be repeated, or followed by more addresses.",
 )
 @click.option(
-    "--admin",
-    metavar="ADDRESS",
-    help="Address for the admin API to listen on, when no config file is used.",
+    "--admin", metavar="ADDRESS", help="Address for the admin API to listen on, when no config file is used."
 )
 @click.option(
     "--files",
@@ -126,10 +121,7 @@ def run(
     "--cluster",
     "group",
     is_flag=True,
-    help=(
-        "Run a cluster of three instances, on consecutive ports starting at --port and"
-        " --admin-port."
-    ),
+    help=("Run a cluster of three instances, on consecutive ports starting at --port and --admin-port."),
 )
 @click.pass_context
 def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, group: bool) -> None:
@@ -178,13 +170,10 @@ def validate_run_options(
         raise UsageError("--http and --acme require --tls", "add --tls DOMAIN")
     if to and not listen and not tls:
         raise UsageError(
-            "--to and --files need an address to listen on",
-            "add --listen :8080, or --tls DOMAIN",
+            "--to and --files need an address to listen on", "add --listen :8080, or --tls DOMAIN"
         )
     if admin and not to:
-        raise UsageError(
-            "--admin requires --to or --files", "with a config file, set admin.address instead"
-        )
+        raise UsageError("--admin requires --to or --files", "with a config file, set admin.address instead")
 
 
 def _build_tls_setup(listen: tuple[str, ...], **options: Any) -> TlsSetup:

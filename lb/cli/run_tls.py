@@ -77,12 +77,9 @@ class TlsSetup:
             argv = [sys.executable, "-m", "lb.cli.self_signed", name, str(cert), str(key)]
             result = subprocess.run(argv, env=child_environment(), capture_output=True, check=False)
             if result.returncode:
-                raise StartError(
-                    result.stderr.decode(errors="replace").strip().removeprefix("lb: ")
-                )
+                raise StartError(result.stderr.decode(errors="replace").strip().removeprefix("lb: "))
             echo_err(
-                f"{name}: using a self-signed certificate, because public CAs do not issue for"
-                " this name"
+                f"{name}: using a self-signed certificate, because public CAs do not issue for this name"
             )
             echo_err(f"    clients must trust it explicitly, for example: curl --cacert {cert}")
         if self.acme_names:
@@ -117,9 +114,7 @@ def build_tls_setup(
         each for each in normalized if needs_self_signed_cert(each, custom_ca=acme_url is not None)
     )
     acme_names = tuple(each for each in normalized if each not in self_signed)
-    if (
-        self_signed and acme_names
-    ):  # A name still awaiting ACME would get the self-signed certificate.
+    if self_signed and acme_names:  # A name still awaiting ACME would get the self-signed certificate.
         raise UsageError(
             f"cannot combine {self_signed[0]}, which needs a self-signed "
             f"certificate, with {acme_names[0]},"
@@ -130,8 +125,7 @@ def build_tls_setup(
     for name in acme_names:
         if name.startswith("*."):
             raise UsageError(
-                f'"{name}" is a wildcard and needs the ACME DNS challenge,'
-                " which Accord does not support",
+                f'"{name}" is a wildcard and needs the ACME DNS challenge, which Accord does not support',
                 "list each name, or obtain the certificate with certbot; see docs/how-to/tls.md",
             )
     try:

@@ -47,15 +47,11 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
         .subject_name(subject)
         .issuer_name(subject)
         .public_key(private_key.public_key())
-        .add_extension(
-            x509.SubjectAlternativeName(list(map(_to_general_name, names))), critical=False
-        )
+        .add_extension(x509.SubjectAlternativeName(list(map(_to_general_name, names))), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        .add_extension(
-            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
-        )
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
         .sign(private_key, hashes.SHA256())
     )
     write_atomically(key, key_to_pem(private_key), OWNER_ONLY)
@@ -65,9 +61,7 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
 def _is_valid_pair(cert: Path, key: Path) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(cert.read_bytes())
-        key_matches = (
-            load_pem_private_key(key.read_bytes(), None).public_key() == certificate.public_key()
-        )
+        key_matches = load_pem_private_key(key.read_bytes(), None).public_key() == certificate.public_key()
     except (OSError, ValueError, TypeError):
         return False
     remaining = certificate.not_valid_after_utc - datetime.now(UTC)

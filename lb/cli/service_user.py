@@ -53,17 +53,15 @@ def find_service_user(config: str, data_dir: str) -> ServiceUser | None:
 
     Return None if the user is root or unknown.
     """
-    for name in sorted(
-        {path.name for directory in UNIT_DIRS for path in directory.glob("*.service")}
-    ):
+    for name in sorted({path.name for directory in UNIT_DIRS for path in directory.glob("*.service")}):
         lines = list(_read_unit_lines(name))
         started = [found for line in lines if (found := _EXEC_START.match(line))]
         if not started:
             continue
         config_match = _CONFIG_OPTION.search(started[-1][1] or started[-1][2] or "")
-        if os.path.realpath(
-            config_match[1] if config_match else DEFAULT_FILES[-1]
-        ) == os.path.realpath(config):
+        if os.path.realpath(config_match[1] if config_match else DEFAULT_FILES[-1]) == os.path.realpath(
+            config
+        ):
             return _user_from_unit(name.removesuffix(".service"), lines)
     with suppress(OSError, KeyError):
         return _user_from_passwd(pwd.getpwuid(os.stat(data_dir).st_uid))
@@ -74,9 +72,7 @@ def _read_unit_lines(name: str) -> Iterator[str]:
     """Yield the lines of a systemd unit, followed by those of its drop-in files."""
     files = [path for directory in UNIT_DIRS if (path := directory / name).is_file()][:1]
     drop_ins = {
-        path.name: path
-        for each in reversed(UNIT_DIRS)
-        for path in (each / f"{name}.d").glob("*.conf")
+        path.name: path for each in reversed(UNIT_DIRS) for path in (each / f"{name}.d").glob("*.conf")
     }
     for path in (*files, *(drop_ins[key] for key in sorted(drop_ins))):
         with suppress(OSError):
@@ -88,9 +84,7 @@ def _user_from_unit(name: str, lines: Sequence[str]) -> ServiceUser | None:
     for line in lines:
         key, equals, value = line.partition("=")
         if equals:
-            settings[key.strip()] = (
-                [*settings.get(key.strip(), []), value.strip()] if value.strip() else []
-            )
+            settings[key.strip()] = [*settings.get(key.strip(), []), value.strip()] if value.strip() else []
     dynamic = settings.get("DynamicUser", ["no"])[-1:] in (["yes"], ["true"], ["1"], ["on"])
     user = settings.get("User", [name if dynamic else "root"])[-1:]
     group_names = [
@@ -104,9 +98,7 @@ def _user_from_unit(name: str, lines: Sequence[str]) -> ServiceUser | None:
     credential_files = tuple(each.partition(":")[2] for each in settings.get("LoadCredential", []))
     found = None
     with suppress(KeyError, IndexError):
-        found = _user_from_passwd(
-            pwd.getpwuid(int(user[0])) if user[0].isdigit() else pwd.getpwnam(user[0])
-        )
+        found = _user_from_passwd(pwd.getpwuid(int(user[0])) if user[0].isdigit() else pwd.getpwnam(user[0]))
     if found is None and dynamic:
         found = ServiceUser(DYNAMIC_UIDS[0], (DYNAMIC_UIDS[0],))
     if found is None:

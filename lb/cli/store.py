@@ -30,16 +30,13 @@ def store() -> None:
 @click.option(
     "--to",
     metavar="URL",
-    help=(
-        "URL of the destination store, such as etcd://10.0.0.9, or 'members' for the embedded log."
-    ),
+    help=("URL of the destination store, such as etcd://10.0.0.9, or 'members' for the embedded log."),
 )
 @click.option(
     "--undo",
     is_flag=True,
     help=(
-        "Cancel the migration and accept writes again. This is possible only if no instance has"
-        " switched yet."
+        "Cancel the migration and accept writes again. This is possible only if no instance has switched yet."
     ),
 )
 @click.option(
@@ -77,12 +74,7 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     data = send_write("POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
-        message = (
-            "migration cancelled: the cluster state stays where it is, at revision "
-            f"{data['revision']}"
-        )
+        message = f"migration cancelled: the cluster state stays where it is, at revision {data['revision']}"
     elif to == "members":
-        message = (
-            "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
-        )
+        message = "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
     print_result(data, message)

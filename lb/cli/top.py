@@ -48,9 +48,7 @@ def top() -> None:
     instance = find_admin()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
-    instance.request(
-        "GET", "/v1/overview", query={"limit": "0"}
-    )  # Report errors before curses starts.
+    instance.request("GET", "/v1/overview", query={"limit": "0"})  # Report errors before curses starts.
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
@@ -133,9 +131,7 @@ def _draw(window: curses.window, screen: Screen, styles: dict[str, int]) -> None
     head, body = list(screen.header_lines(width)), list(screen.body_lines(width))
     body_height = max(0, height - len(head) - 2)
     selected = next((i for i, line in enumerate(body) if line.row == screen.selected), 0)
-    first = (
-        max(0, min(selected - body_height // 2, len(body) - body_height)) if screen.selected else 0
-    )
+    first = max(0, min(selected - body_height // 2, len(body) - body_height)) if screen.selected else 0
     window.erase()
     shown = [*head, Line(""), *body[first : first + body_height]]
     for row, line in enumerate([*shown[: height - 1], screen.footer_line()]):

@@ -12,14 +12,10 @@ from lb.cli.backends import format_member_view
 from lb.cli.events import format_actor, format_admin_state
 from lb.cli.output import format_age, format_ms, format_utc
 
-KEY_HELP: Final = (
-    "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
-)
+KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
 NAME_WIDTH_MIN: Final = 16
-REASON_WIDTH_MAX: Final = (
-    24  # Optional columns are dropped to fit names and this much of the problem text.
-)
+REASON_WIDTH_MAX: Final = 24  # Optional columns are dropped to fit names and this much of the problem text.
 TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
@@ -77,19 +73,13 @@ class Screen:
     done: bool = False
     clients: list[JsonDict] | None = None  # Set only in the client view.
     details_open: bool = False  # Whether the selected row's detail view is shown.
-    details: JsonDict = field(
-        default_factory=dict
-    )  # The response for the path from `details_path`.
+    details: JsonDict = field(default_factory=dict)  # The response for the path from `details_path`.
 
     def body_lines(self, width: int) -> Iterator[Line]:
         """Yield the lines below the header."""
         row = self._selected_row() if self.details_open else None
         if self.clients is not None:
-            yield from (
-                _client_detail_lines(row, width)
-                if row
-                else _client_table_lines(self.clients, width)
-            )
+            yield from (_client_detail_lines(row, width) if row else _client_table_lines(self.clients, width))
         elif row:
             yield from _backend_detail_lines(row, self.details, width)
         else:
@@ -105,22 +95,15 @@ class Screen:
         if not overview:
             yield Line("connecting")
             return
-        state = (
-            "stopping" if overview["stopping"] else "ready" if overview["ready"] else "not ready"
-        )
+        state = "stopping" if overview["stopping"] else "ready" if overview["ready"] else "not ready"
         cluster = overview["cluster"]
         leadership = (
-            "is the leader"
-            if cluster["role"] == "leader"
-            else f"leader {cluster['leader'] or 'none'}"
+            "is the leader" if cluster["role"] == "leader" else f"leader {cluster['leader'] or 'none'}"
         )
         style = "good" if overview["ready"] and cluster["quorum"] else "bad"
         quorum = "" if cluster["quorum"] else ", no quorum: writes are refused"
         yield Line(
-            (
-                f"{overview['name']}  {state}  {leadership}{quorum}  up "
-                f"{format_age(overview['uptime_s'])}"
-            ),
+            (f"{overview['name']}  {state}  {leadership}{quorum}  up {format_age(overview['uptime_s'])}"),
             style,
         )
         traffic = overview["traffic"]
@@ -151,12 +134,7 @@ class Screen:
 
     def details_path(self) -> str:
         """Return the API path for the open backend's details, or "" if no fetch is needed."""
-        if (
-            not self.details_open
-            or self.details
-            or self.selected is None
-            or self.clients is not None
-        ):
+        if not self.details_open or self.details or self.selected is None or self.clients is not None:
             return ""
         upstream, key = self.selected
         return api_path("v1", "upstreams", upstream, "backends", key)
@@ -193,9 +171,7 @@ class Screen:
     def _backend_table_lines(self, width: int) -> Iterator[Line]:
         upstreams = self.overview.get("upstreams", ())
         rows = [each for upstream in upstreams for each in upstream["backends"]]
-        table = _TableLayout(
-            COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width
-        )
+        table = _TableLayout(COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width)
         yield table.header_line("BACKEND")
         for upstream in upstreams:
             if self.search and not upstream["found"]:
@@ -218,9 +194,7 @@ class Screen:
     def _selected_row(self) -> JsonDict | None:
         """Return the selected row's data, or None if it no longer exists."""
         if self.clients is not None:
-            return next(
-                (each for each in self.clients if ("", each["client"]) == self.selected), None
-            )
+            return next((each for each in self.clients if ("", each["client"]) == self.selected), None)
         for upstream in self.overview.get("upstreams", ()):
             for each in upstream["backends"]:
                 if (upstream["name"], each["key"]) == self.selected:
@@ -293,9 +267,7 @@ class _TableLayout:
             if self._columns_width() + longest + reason < width or not column.drop_priority:
                 break
             self._columns.remove(column)
-        self._name_width = max(
-            NAME_WIDTH_MIN, min(longest, width - self._columns_width() - reason - 1)
-        )
+        self._name_width = max(NAME_WIDTH_MIN, min(longest, width - self._columns_width() - reason - 1))
 
     def header_line(self, first: str) -> Line:
         texts = [f"{each.title:{each.format_spec}}" for each in self._columns]
@@ -342,16 +314,11 @@ def _backend_style(backend: JsonDict) -> str:
 
 def _client_detail_lines(client: JsonDict, width: int) -> Iterator[Line]:
     block = client["blocked"]
-    until = (
-        f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}"
-        if block
-        else "no"
-    )
+    until = f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}" if block else "no"
     yield from _key_value_lines(
         {
             "client": client["client"],
-            "requests": f"{client['requests_per_s']:.1f}/s,"
-            f" {client['failures_per_s']:.1f}/s failing",
+            "requests": f"{client['requests_per_s']:.1f}/s, {client['failures_per_s']:.1f}/s failing",
             "connections": str(client["connections"]),
             "blocked": until,
         },
@@ -378,10 +345,7 @@ def _backend_detail_lines(row: JsonDict, details: JsonDict, width: int) -> Itera
             "latency": f"p50 {format_ms(row['p50_ms'])}, p99 {format_ms(row['p99_ms'])}",
             "totals": ", ".join(f"{row[each]} {each}" for each in TOTAL_COUNTERS),
             "downtime": format_age(row["down_s"]),
-            **{
-                f"seen by {name}": view.get("error") or format_member_view(view)
-                for name, view in members
-            },
+            **{f"seen by {name}": view.get("error") or format_member_view(view) for name, view in members},
         },
         width,
     )

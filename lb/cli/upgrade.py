@@ -37,9 +37,7 @@ def upgrade() -> None:
     previous = None
     try:
         previous = instance.get("/v1/status").data.get("upgrade")
-        pid = int(
-            instance.request("POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data["pid"]
-        )
+        pid = int(instance.request("POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data["pid"])
     except UnreachableError:
         pid = 0
         _signal_supervisor(get_option("config"))
@@ -74,8 +72,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: object) -> dict
 
     if not poll_until(is_finished, READY_TIMEOUT_S):
         raise OperatorError(
-            "the result of the upgrade is unknown: the admin API does not respond",
-            "check the instance's log",
+            "the result of the upgrade is unknown: the admin API does not respond", "check the instance's log"
         )
     return found[0]
 

@@ -12,24 +12,9 @@ from lb.cli.root import CommandGroup
 from lb.errors import OperatorError
 from lb.raft.messages import ConfState, Entry, HardState
 from lb.storage.filesystem import FileSystem, RealFileSystem
-from lb.storage.recovery import (
-    LOG_DIRECTORY,
-    LogContents,
-    NoLogError,
-    read_file,
-    read_log,
-    segment_files,
-)
+from lb.storage.recovery import LOG_DIRECTORY, LogContents, NoLogError, read_file, read_log, segment_files
 from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name
-from lb.storage.wal import (
-    CorruptLog,
-    Frame,
-    Record,
-    Segment,
-    SnapshotMark,
-    open_segment,
-    read_frames,
-)
+from lb.storage.wal import CorruptLog, Frame, Record, Segment, SnapshotMark, open_segment, read_frames
 
 
 @click.group("wal", cls=CommandGroup)
@@ -78,9 +63,7 @@ def verify(directory: str) -> None:
 
 @storage.command()
 @click.argument("directory", metavar="DIR")
-@click.option(
-    "--data", is_flag=True, help="Also print the data of each entry, which may contain secrets."
-)
+@click.option("--data", is_flag=True, help="Also print the data of each entry, which may contain secrets.")
 @output_option
 @click.pass_context
 def dump(ctx: click.Context, directory: str, data: bool) -> None:
@@ -203,9 +186,7 @@ def _print_segment(segment: Segment, data: bool) -> None:
     for frame in segment.frames:
         echo(f"  frame {frame.seq} at={frame.offset} crc={frame.crc:08x}")
         for record in frame.records:
-            fields = " ".join(
-                f"{key}={value}" for key, value in _record_to_dict(record, data).items()
-            )
+            fields = " ".join(f"{key}={value}" for key, value in _record_to_dict(record, data).items())
             echo(f"    {fields}")
     if segment.torn is not None:
         echo(f"  torn at={segment.torn.offset}: {segment.torn.reason}")

@@ -21,12 +21,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from lb.cluster.feature_level import common_feature_level
-from lb.cluster.member_identity import (
-    MemberIdentity,
-    MemberStage,
-    new_cluster_id,
-    new_member_id,
-)
+from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
@@ -119,8 +114,7 @@ def decide_join_or_bootstrap(
         if leaders:
             return JoinCluster(cluster, leaders[0])
         reason = (
-            "the cluster currently has no leader; run `lb cluster status` on one of its members "
-            "for advice"
+            "the cluster currently has no leader; run `lb cluster status` on one of its members for advice"
         )
         return Wait(("the cluster leader",), reason)
     return _decide_bootstrap(own_name, listed, others, replies, revision)
@@ -138,8 +132,7 @@ def _decide_bootstrap(
         if listed:
             return Wait(
                 tuple(listed),
-                f'"{own_name}" is not listed in cluster.members, so it can only join an existing '
-                "cluster",
+                f'"{own_name}" is not listed in cluster.members, so it can only join an existing cluster',
             )
         return Wait(others, "none of these instances is in a cluster yet")
     missing = []
@@ -176,9 +169,7 @@ class Bootstrap:
 
     def __init__(self, cluster: ClusterMember) -> None:
         self.waiting = Wait()
-        self.cluster_exists = (
-            True  # A cluster already exists. Assumed until the first queries finish.
-        )
+        self.cluster_exists = True  # A cluster already exists. Assumed until the first queries finish.
         self.any_responded = False  # At least one instance has responded.
         self._forced = False  # An operator asked to bootstrap without the missing members.
         self._invited_by = ""  # The leader address received in an invitation.
@@ -211,9 +202,7 @@ class Bootstrap:
         """Bootstrap without waiting for missing members. Return False if `seconds` pass first."""
         self._forced = True
         try:
-            return await self._cluster.wait_until(
-                lambda: self._cluster.replica is not None, seconds
-            )
+            return await self._cluster.wait_until(lambda: self._cluster.replica is not None, seconds)
         finally:
             self._forced = False  # Do not bootstrap after the operator has seen the command fail.
 
@@ -236,9 +225,7 @@ class Bootstrap:
     async def start_new_cluster(self, before: Registry) -> None:
         """Start a new cluster from the registry `before`, with this instance as its only member."""
         cluster, member = self._cluster, new_member_id()
-        stamp = ChangeStamp(
-            Actor(member=cluster.name, source="group"), before.revision, cluster.wall()
-        )
+        stamp = ChangeStamp(Actor(member=cluster.name, source="group"), before.revision, cluster.wall())
         own_name = Member(member, cluster.name, cluster.address, voter=True, changed=stamp)
         registry = replace(before, members={member: own_name}, removed=())
         await cluster.start_replica(
@@ -298,25 +285,19 @@ class Bootstrap:
     def _require_not_superseded(self) -> None:
         """Raise OperatorError if a reload has replaced this formation with a new one."""
         if self._cluster.bootstrap is not self:
-            raise OperatorError(
-                "a reload changed the cluster settings while this instance was joining"
-            )
+            raise OperatorError("a reload changed the cluster settings while this instance was joining")
 
     def _set_waiting(self, decision: Wait) -> None:
         if decision != self.waiting:
             reason = f": {decision.reason}" if decision.reason else ""
             log.info(
-                "forming a cluster: waiting for %s%s",
-                ", ".join(decision.awaited) or "an operator",
-                reason,
+                "forming a cluster: waiting for %s%s", ", ".join(decision.awaited) or "an operator", reason
             )
         self.waiting = decision
 
     async def _query_all_instances(self, config: GroupConfig) -> dict[str, WhoReply]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
-        addresses = {
-            address for name, address in config.members.items() if name != self._cluster.name
-        }
+        addresses = {address for name, address in config.members.items() if name != self._cluster.name}
         addresses |= set(config.join) | ({self._invited_by} if self._invited_by else set())
         replies: dict[str, WhoReply] = {}
         self._query_errors.clear()
@@ -347,9 +328,7 @@ class Bootstrap:
             return
         self._require_not_superseded()
         identity = replace(applicant, cluster=reply["group"])
-        await cluster.start_replica(
-            await asyncio.to_thread(cluster.files.create_empty_log, identity)
-        )
+        await cluster.start_replica(await asyncio.to_thread(cluster.files.create_empty_log, identity))
         others = [each for each in reply["members"] if each[0] != identity.member]
         cluster.peers.set_members({id_: (name, address) for id_, name, address in others})
         log.info("joined cluster %s", identity.cluster)
@@ -372,9 +351,7 @@ class Bootstrap:
             return None
         last_good: list[Any] = reply.get("knows") or ["", 0]
         level = reply.get("level", 1)
-        return WhoReply(
-            reply["name"], reply["group"], reply["leader"], (last_good[0], last_good[1]), level
-        )
+        return WhoReply(reply["name"], reply["group"], reply["leader"], (last_good[0], last_good[1]), level)
 
     async def query_rejection_reason(self, address: str) -> str:
         """Return why the instance at `address` does not admit this one, or an empty string."""

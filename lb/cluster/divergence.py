@@ -24,9 +24,7 @@ HASH_INDEX_INTERVAL = 1_000  # Under load, only log indexes that are multiples o
 # Under load, at most one hash is taken per interval of this length. The interval is measured by the
 # timestamps in the entries, so that all members hash the same indexes.
 HASH_INTERVAL_S = 60.0
-HASH_COST_FACTOR = (
-    20.0  # When idle, pause between hashes for this multiple of the last hash's duration.
-)
+HASH_COST_FACTOR = 20.0  # When idle, pause between hashes for this multiple of the last hash's duration.
 HASHES_MAX = 8  # Only the most recent hashes are retained.
 
 
@@ -81,9 +79,7 @@ class DivergenceCheck:
         slot = applied.author_and_time[1] // HASH_INTERVAL_S
         if applied.index % HASH_INDEX_INTERVAL == 0 and slot != self._slot:
             self._slot = slot
-            task = asyncio.get_running_loop().create_task(
-                self._record_hash(applied.index, applied.registry)
-            )
+            task = asyncio.get_running_loop().create_task(self._record_hash(applied.index, applied.registry))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -118,12 +114,8 @@ class DivergenceCheck:
                 own_name: own_hash
             }
             votes = Counter(by_member[name] for name in voters if by_member.get(name))
-            agreed = next(
-                (each for each, count in votes.items() if count >= quorum_size(voters)), None
-            )
-            others = tuple(
-                sorted(name for name, each in by_member.items() if each not in (None, own_hash))
-            )
+            agreed = next((each for each, count in votes.items() if count >= quorum_size(voters)), None)
+            others = tuple(sorted(name for name, each in by_member.items() if each not in (None, own_hash)))
             if agreed is None and others and not undecided.undecided:
                 undecided = HashComparison(undecided=revision, others=others)
             elif agreed not in (None, own_hash):

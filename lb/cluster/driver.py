@@ -73,13 +73,9 @@ def process_ready(node: Node, effects: Effects) -> None:
         ready = node.ready()
         effects.send(ready.send_now)  # Step 1.
         if ready.persist is not None:
-            effects.save(
-                ready.persist, ready.install
-            )  # Steps 2 and 3, completed by `on_persisted`.
+            effects.save(ready.persist, ready.install)  # Steps 2 and 3, completed by `on_persisted`.
         if ready.apply:
-            effects.apply(
-                ready.apply
-            )  # Step 5. An earlier `install` is restored first: see `on_persisted`.
+            effects.apply(ready.apply)  # Step 5. An earlier `install` is restored first: see `on_persisted`.
         for position in ready.positions:  # Step 6.
             effects.record_position(position)
         for read in ready.reads:

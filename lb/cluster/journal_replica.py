@@ -69,9 +69,7 @@ from lb.support.tasks import RestartingTasks
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5  # Seconds between checks of which members are reachable.
-STORE_CHECK_INTERVAL_S = (
-    2.0  # Seconds between checks of a healthy store for entries that were not delivered.
-)
+STORE_CHECK_INTERVAL_S = 2.0  # Seconds between checks of a healthy store for entries that were not delivered.
 RETRY_DELAY_S = 0.2  # Delay before a failed store request is retried.
 PROBE_AFTER_S = 1.0  # After this long without contact, the leader is probed through the store.
 PROBE_TIMEOUT_S = 1.5  # A leader that does not respond to the probe within this time is replaced.
@@ -119,15 +117,11 @@ class JournalReplica:
         self._loop = asyncio.get_running_loop()
         self._writer = secrets.randbelow(WRITER_ID_MAX - 1) + 1
         self._queue = WriteQueue(journal.entry_bytes_max - BATCH_HEADER_BYTES)
-        self._sent: dict[
-            int, list[QueuedItem]
-        ] = {}  # Batches sent but not yet read back, by number.
+        self._sent: dict[int, list[QueuedItem]] = {}  # Batches sent but not yet read back, by number.
         self._batch_number = 0  # The number of the last batch.
         self._calls = 0  # The number of proposals awaiting a result.
         self._direct_until = 0.0  # No batch is forwarded to the leader before this loop time.
-        self._progress: asyncio.Future[None] = (
-            self._loop.create_future()
-        )  # Resolved by `_wake_waiters`.
+        self._progress: asyncio.Future[None] = self._loop.create_future()  # Resolved by `_wake_waiters`.
         self._position_task: asyncio.Task[int] | None = None
         self._behind_at = 0  # Our position at the last check, if the store was ahead of it.
         self._is_full = False
@@ -242,11 +236,7 @@ class JournalReplica:
                 return
             [entry] = message.entries
             item = BatchItem(ItemKind.BATCH, entry.data)
-            if (
-                self.is_leader
-                and item.size <= self._queue.batch_bytes_max
-                and len(self._queue) < PENDING_MAX
-            ):
+            if self.is_leader and item.size <= self._queue.batch_bytes_max and len(self._queue) < PENDING_MAX:
                 decode_batch(item.data)  # An undecodable batch must not reach the store.
                 self._enqueue(item)
 
@@ -257,9 +247,7 @@ class JournalReplica:
         The first member to append its claim wins. A leader that was not reachable just before may
         be alive behind a firewall, and is left to `_check_leader`.
         """
-        was_reachable = (
-            self._loop.time() <= self.last_contact.get(member, -math.inf) + PROBE_AFTER_S
-        )
+        was_reachable = self._loop.time() <= self.last_contact.get(member, -math.inf) + PROBE_AFTER_S
         if member == self._replay.leader and was_reachable and self.running:
             self._pause_forwarding()
             self._enqueue(leader_claim_item(self.id, self.term))
@@ -269,9 +257,7 @@ class JournalReplica:
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
-    async def change_membership(
-        self, kind: MemberChange, member: int, context: bytes = b""
-    ) -> AppliedEntry:
+    async def change_membership(self, kind: MemberChange, member: int, context: bytes = b"") -> AppliedEntry:
         data = ConfChange(kind, member, context).encode()
         return await self._append(BatchItem(ItemKind.CONF_CHANGE, data))
 
@@ -328,9 +314,7 @@ class JournalReplica:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 applied = await queued.future
         except TimeoutError:
-            raise (
-                unknown_outcome_error() if queued.maybe_stored else self._unavailable_error()
-            ) from None
+            raise (unknown_outcome_error() if queued.maybe_stored else self._unavailable_error()) from None
         finally:
             self._calls -= 1
         if applied is None:
@@ -343,9 +327,7 @@ class JournalReplica:
 
     def _unavailable_error(self) -> NoQuorum:
         if not self.running:
-            return NoQuorum(
-                "this cluster member has stopped", "run `lb cluster status` for details"
-            )
+            return NoQuorum("this cluster member has stopped", "run `lb cluster status` for details")
         reason = self.store_error or "its responses time out"
         return NoQuorum(
             f"the external store is unavailable: {reason}",
@@ -363,9 +345,7 @@ class JournalReplica:
         """Fail a proposal with `error`, or with UnknownOutcome if it may be in the store."""
         if not queued.future.done():
             queued.future.set_exception(
-                unknown_outcome_error()
-                if queued.maybe_stored
-                else error or self._unavailable_error()
+                unknown_outcome_error() if queued.maybe_stored else error or self._unavailable_error()
             )
             queued.future.exception()  # Mark it as retrieved, as the caller may be gone.
 
@@ -387,9 +367,7 @@ class JournalReplica:
         """
         deadline = self._loop.time() + REQUEST_TIMEOUT_S
         while self._loop.time() < deadline:
-            if (
-                not maybe_stored
-            ):  # Drop timed-out items: the error already returned means nothing changed.
+            if not maybe_stored:  # Drop timed-out items: the error already returned means nothing changed.
                 items = [each for each in items if not each.future.done()]
                 self._sent[self._batch_number] = list(items)
             if all(each.future.done() for each in items):
@@ -408,9 +386,7 @@ class JournalReplica:
                     self._fail_proposal(each, NotStored(error.message, error.hint))
                 return
             except StoreError as error:
-                maybe_stored = maybe_stored or (
-                    isinstance(error, StoreUnavailable) and error.maybe_applied
-                )
+                maybe_stored = maybe_stored or (isinstance(error, StoreUnavailable) and error.maybe_applied)
                 for each in items:
                     each.maybe_stored = maybe_stored
                 self._report_store_error(error)
@@ -437,9 +413,9 @@ class JournalReplica:
         data = Batch(self._writer, self._batch_number, tuple(each.item for each in items)).encode()
         leader, entry = self._replay.leader, LogEntry(0, 0, EntryKind.NORMAL, data)
         message = Message(MessageType.PROPOSE, self.id, leader, self.term, entries=(entry,))
-        if BatchItem(
-            ItemKind.BATCH, data
-        ).size > self._queue.batch_bytes_max or not self._callbacks.send(leader, encode(message)):
+        if BatchItem(ItemKind.BATCH, data).size > self._queue.batch_bytes_max or not self._callbacks.send(
+            leader, encode(message)
+        ):
             return False
         self._sent[self._batch_number] = list(items)
         for each in items:
@@ -498,9 +474,7 @@ class JournalReplica:
                     if (batches[-1].writer, batches[-1].number) != self._replay.last_batch:
                         raise EntriesCompacted
                     continue
-                self._snapshots.count_entries(
-                    sum(len(each.items) for each in batches), len(entry.data)
-                )
+                self._snapshots.count_entries(sum(len(each.items) for each in batches), len(entry.data))
                 for batch in batches:
                     applied_entries += self._apply_batch(entry.position, batch)
         except CannotApplyError as error:
@@ -656,9 +630,7 @@ class JournalReplica:
         """
         if others := [each for each in self.registry.members if self._callbacks.is_connected(each)]:
             to = secrets.choice(others)  # If this member fails too, the next check chooses again.
-            self._callbacks.send(
-                to, encode(Message(MessageType.TIMEOUT_NOW, self.id, to, self.term))
-            )
+            self._callbacks.send(to, encode(Message(MessageType.TIMEOUT_NOW, self.id, to, self.term)))
 
     @property
     def _leader_last_contact(self) -> float:

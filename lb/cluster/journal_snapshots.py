@@ -44,9 +44,7 @@ class JournalSnapshotter:
             previous = await self._journal.snapshot()
             data = await asyncio.to_thread(snapshot.encode)
             version, position = (previous.version, previous.position) if previous else (0, 0)
-            if position < snapshot.position and await self._journal.save(
-                data, snapshot.position, version
-            ):
+            if position < snapshot.position and await self._journal.save(data, snapshot.position, version):
                 self._bytes = len(data)
                 if position:
                     await self._journal.trim(position)

@@ -66,19 +66,10 @@ class LastGoodFile:
                 return None
             version, body = decode_checksummed(data)
             if version != LAST_GOOD_FORMAT:
-                raise CorruptFileError(
-                    f"this version of Accord does not support file format {version}"
-                )
+                raise CorruptFileError(f"this version of Accord does not support file format {version}")
             registry, self.position = registry_from_dict(body["registry"]), tuple(body["place"])
             self.written_at = self._path.stat().st_mtime
-        except (
-            OSError,
-            CorruptFileError,
-            KeyError,
-            TypeError,
-            ValueError,
-            AttributeError,
-        ) as error:
+        except (OSError, CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:
             log.warning("cannot load %s: %s", self._path, error_reason(error))
             return None
         self._written = (registry.id, registry.revision)
@@ -106,10 +97,7 @@ class LastGoodFile:
             return True
         try:
             # Omit the results stored for idempotency keys; only retried writes need them.
-            body = {
-                "registry": to_dict(replace(registry, answers=IdempotencyCache())),
-                "place": position,
-            }
+            body = {"registry": to_dict(replace(registry, answers=IdempotencyCache())), "place": position}
             self._disk.replace(self._path, encode_checksummed(LAST_GOOD_FORMAT, body))
         except (OSError, NotDurableError) as error:
             if not self._failed:
@@ -155,9 +143,7 @@ class ActiveRegistry:
     was last known to be current, on the monotonic clock `now`.
     """
 
-    def __init__(
-        self, data_dir: str | Path, now: Callable[[], float], wall: Callable[[], float]
-    ) -> None:
+    def __init__(self, data_dir: str | Path, now: Callable[[], float], wall: Callable[[], float]) -> None:
         self.registry = Registry(id="")
         self.stored: Registry | None = None
         self.position = NO_POSITION  # The last entry applied to the registry.
@@ -200,9 +186,7 @@ class ActiveRegistry:
             self.registry = stored or self.registry
             return
         behind = stored is not None and (
-            from_log.revision < stored.revision
-            if from_log.id == stored.id
-            else from_log.revision == 0
+            from_log.revision < stored.revision if from_log.id == stored.id else from_log.revision == 0
         )
         if stored is not None and behind:
             self.registry = stored
@@ -222,9 +206,7 @@ class ActiveRegistry:
         Returns False if the write fails.
         """
         stored = self.stored
-        known = (
-            stored.revision if stored is not None and salvaged and stored.id == salvaged.id else 0
-        )
+        known = stored.revision if stored is not None and salvaged and stored.id == salvaged.id else 0
         if salvaged is None or salvaged.revision <= known:
             return True
         self.stored = salvaged

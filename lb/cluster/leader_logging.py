@@ -23,9 +23,7 @@ class LeaderChangeLogger:
         takes_part: Returns whether this instance is participating and so expects a leader.
     """
 
-    def __init__(
-        self, describe: Callable[[int], str], is_participating: Callable[[], bool]
-    ) -> None:
+    def __init__(self, describe: Callable[[int], str], is_participating: Callable[[], bool]) -> None:
         self.changes = 0
         self._describe = describe
         self._is_participating = is_participating

@@ -14,12 +14,7 @@ from typing import Any, Concatenate, ParamSpec
 from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
-from lb.cluster.proposals import (
-    NoQuorum,
-    RefusedError,
-    UnknownOutcome,
-    raise_if_refused,
-)
+from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
 from lb.cluster.transport.peers import (
     CallRefused,
@@ -62,18 +57,14 @@ def on_leader(method: Call[P]) -> Call[P]:
             raise NoQuorum("the cluster currently has no leader", "try again in a moment")
         params = {"given": [to_dict(each) if isinstance(each, Actor) else each for each in args]}
         try:
-            return await cluster.peers.call(
-                cluster.leader, method.__name__, params, FORWARD_TIMEOUT_S
-            )
+            return await cluster.peers.call(cluster.leader, method.__name__, params, FORWARD_TIMEOUT_S)
         except PeerRefused as error:
             raise _decode_peer_error(error) from None
         except PeerTimeout as error:
             raise UnknownOutcome(f"the cluster leader did not respond: {error.message}") from None
         except PeerUnreachable as error:
             if error.sent:
-                raise UnknownOutcome(
-                    f"lost the connection to the cluster leader: {error.message}"
-                ) from None
+                raise UnknownOutcome(f"lost the connection to the cluster leader: {error.message}") from None
             raise NoQuorum(f"cannot reach the cluster leader: {error.message}") from None
 
     return wrapper
@@ -153,8 +144,7 @@ class LeaderRpc:
             return {"leader": target.name}
         if target.id not in replica.status().conf.voters:
             raise RefusedError(
-                "conflict",
-                f"{target.name} is a learner (a non-voting member) and cannot become the leader",
+                "conflict", f"{target.name} is a learner (a non-voting member) and cannot become the leader"
             )
         if not leader_tasks.is_up(target.id):
             raise RefusedError(
@@ -167,8 +157,7 @@ class LeaderRpc:
         if await self._cluster.wait_until(lambda: self._cluster.leader == target.id, timeout):
             return {"leader": target.name}
         raise NoQuorum(
-            f"{target.name} did not become the leader in time",
-            "run `lb cluster status` for details",
+            f"{target.name} did not become the leader in time", "run `lb cluster status` for details"
         )
 
     def require_leader(self) -> tuple[AnyReplica, LeaderTasks]:
@@ -186,8 +175,7 @@ class LeaderRpc:
         def method(call: Call[...]) -> RpcHandler:
             async def run(_: PeerIdentity, params: Plain) -> Plain:
                 args = (
-                    from_dict(Actor, each) if isinstance(each, dict) else each
-                    for each in params["given"]
+                    from_dict(Actor, each) if isinstance(each, dict) else each for each in params["given"]
                 )
                 return await call(self, *args)
 

@@ -79,9 +79,7 @@ class LeaderTasks:
         self._is_current = False  # The replica has caught up, so applied entries are recent ones.
         self._upstreams: object = None  # The upstreams from which `_active_intents` was computed.
         self._active_intents: tuple[Override, ...] = ()
-        self._members: Mapping[
-            int, Member
-        ] = {}  # The membership at the last call to `on_registry_change`.
+        self._members: Mapping[int, Member] = {}  # The membership at the last call to `on_registry_change`.
         self._wakeup: asyncio.Future[None] = self._loop.create_future()
         self._membership_lock = asyncio.Lock()  # Serializes membership changes.
         self._tasks = RestartingTasks()
@@ -105,9 +103,7 @@ class LeaderTasks:
                 assert reply is not None
                 assert reply.backend is not None
                 self._intents.start_timer(command, reply.backend, self._loop.time())
-        if (
-            self._replica.is_leader and not self._timers.term
-        ) or registry.members is not self._members:
+        if (self._replica.is_leader and not self._timers.term) or registry.members is not self._members:
             self._members = registry.members
             self._wake_tasks()
 
@@ -188,9 +184,7 @@ class LeaderTasks:
         if not self._replica.is_leader:
             return False
         replica, registry = self._replica, self._replica.registry
-        learners = replica.has_embedded_log and not all(
-            each.voter for each in registry.members.values()
-        )
+        learners = replica.has_embedded_log and not all(each.voter for each in registry.members.values())
         return bool(replica.disk_problem) or learners
 
     @contextmanager
@@ -231,13 +225,8 @@ class LeaderTasks:
         """Propose reverting the temporary backend changes (intents) that have expired."""
         registry = self._replica.registry
         if registry.upstreams is not self._upstreams:
-            self._upstreams, self._active_intents = (
-                registry.upstreams,
-                tuple(iter_overrides(registry)),
-            )
-        if not self._intents.expired_overrides(
-            self._active_intents, self._loop.time(), self._wall()
-        ):
+            self._upstreams, self._active_intents = (registry.upstreams, tuple(iter_overrides(registry)))
+        if not self._intents.expired_overrides(self._active_intents, self._loop.time(), self._wall()):
             return
         await self._replica.read_barrier()
         active = iter_overrides(self._replica.registry)
@@ -282,8 +271,7 @@ class LeaderTasks:
             MemberChange.PROMOTE, learner, Actor(member=self._own_name, source="group")
         )
         log.info(
-            "member %s has caught up with the cluster state and is now a voter (it counts toward "
-            "the quorum)",
+            "member %s has caught up with the cluster state and is now a voter (it counts toward the quorum)",
             learner.name,
         )
 
@@ -317,9 +305,7 @@ class LeaderTasks:
                 return  # The request is a retry after a lost response.
             if member.id in self._replica.registry.removed:
                 raise RefusedError(
-                    "removed",
-                    "this member ID was removed from the cluster",
-                    "join with a new member ID",
+                    "removed", "this member ID was removed from the cluster", "join with a new member ID"
                 )
             if before is not None:
                 self._require_unresponsive(before)
@@ -368,14 +354,10 @@ class LeaderTasks:
 
     def is_up(self, member: int) -> bool:
         """Return whether the member was in contact within the last election timeout."""
-        return (
-            member == self._replica.id or self._seconds_since_contact(member) < ELECTION_TIMEOUT_S
-        )
+        return member == self._replica.id or self._seconds_since_contact(member) < ELECTION_TIMEOUT_S
 
     def _seconds_since_contact(self, member: int) -> float:
-        return self._loop.time() - self._replica.last_contact.get(
-            member, self._replica.role_changed_at
-        )
+        return self._loop.time() - self._replica.last_contact.get(member, self._replica.role_changed_at)
 
     def _require_unresponsive(self, before: Member) -> None:
         timeout = NAME_REUSE_ELECTIONS * ELECTION_TIMEOUT_S
@@ -383,8 +365,7 @@ class LeaderTasks:
         if before.id == self._replica.id or idle_s < timeout:
             raise RefusedError(
                 "name-taken",
-                f"the name {before.name} is already used by a member that was active {idle_s:.0f} "
-                "s ago",
+                f"the name {before.name} is already used by a member that was active {idle_s:.0f} s ago",
                 "if that member is permanently gone, try again after it has been unresponsive for "
                 f"{timeout:.0f} s; otherwise set a different node.name on this instance",
             )
@@ -427,9 +408,7 @@ class LeaderTasks:
         if registry.level >= FEATURE_LEVEL or self.rollback_window_left_s():
             return registry.level
         others = [each.name for each in registry.members.values() if each.name != self._own_name]
-        return common_feature_level(
-            reports[name].level if name in reports else 0 for name in others
-        )
+        return common_feature_level(reports[name].level if name in reports else 0 for name in others)
 
     def pick_successor(self, *, healthy_disk: bool = False) -> Member | None:
         """
@@ -457,9 +436,5 @@ class LeaderTasks:
         successor = self.pick_successor(healthy_disk=True)
         if successor is not None and self._replica.status().transferee == NO_MEMBER:
             problem = describe_disk(self._replica.disk_problem)
-            log.error(
-                "the cluster leader's disk %s: transferring leadership to %s",
-                problem,
-                successor.name,
-            )
+            log.error("the cluster leader's disk %s: transferring leadership to %s", problem, successor.name)
             self._replica.transfer_leadership(successor.id)

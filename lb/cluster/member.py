@@ -30,11 +30,7 @@ from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.peer_diagnosis import ClusterLocation
-from lb.cluster.proposals import (
-    NoQuorum,
-    NotStored,
-    OnChange,
-)
+from lb.cluster.proposals import NoQuorum, NotStored, OnChange
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry, BadStateError
 from lb.cluster.store_bootstrap import StoreBootstrap
@@ -67,9 +63,7 @@ LOG_ROLLED_BACK = (
     "this instance's cluster log is older than its last-good.json: the disk lost writes, or raft/ "
     "was restored from an older copy"
 )
-REJOIN_HINT = (
-    "to rejoin the cluster, stop this instance, remove raft/ from its data_dir, and start it again"
-)
+REJOIN_HINT = "to rejoin the cluster, stop this instance, remove raft/ from its data_dir, and start it again"
 
 NO_VOTE: Final = "this instance is not a voter in its cluster yet"
 PROMOTION_WAIT_S: Final = 60.0  # Maximum time after startup that having no vote blocks readiness.
@@ -433,12 +427,8 @@ class ClusterMember:
         """
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
-        if not await self.active.save_salvaged(
-            await asyncio.to_thread(self.files.salvage_registry)
-        ):
-            reason += (
-                "; first, save the cluster state on another disk with `lb cluster backup FILE`"
-            )
+        if not await self.active.save_salvaged(await asyncio.to_thread(self.files.salvage_registry)):
+            reason += "; first, save the cluster state on another disk with `lb cluster backup FILE`"
         self._stop_participating("damaged", reason)
 
     def _stop_participating(self, state: str, detail: str) -> None:
@@ -480,12 +470,7 @@ class ClusterMember:
         external store, where members do not vote.
         """
         config = self.config()
-        if (
-            config is None
-            or config.store
-            or self.halted
-            or self._loop.time() >= self._promotion_deadline
-        ):
+        if config is None or config.store or self.halted or self._loop.time() >= self._promotion_deadline:
             return ""
         if self.replica is None:
             awaits_vote = isinstance(self.bootstrap, Bootstrap) and self.bootstrap.cluster_exists
@@ -589,9 +574,7 @@ class ClusterMember:
                 "from its data_dir, and start it again"
             )
         if claim.member in self.active.registry.removed:
-            return (
-                f"{REMOVED} {claim.name} (member ID {claim.member:x}) is no longer in the cluster"
-            )
+            return f"{REMOVED} {claim.name} (member ID {claim.member:x}) is no longer in the cluster"
         return ""
 
     def _send(self, to: int, data: bytes) -> bool:
@@ -635,9 +618,7 @@ class ClusterMember:
             if each.id != self.own_id
         }
         names = self.replica.registry.members
-        self.peers.set_members(
-            {id_: (names[id_].name, at) for id_, at in self._peer_addresses.items()}
-        )
+        self.peers.set_members({id_: (names[id_].name, at) for id_, at in self._peer_addresses.items()})
         return True
 
     def _on_applied_entries(self, applied: Sequence[AppliedEntry]) -> None:
@@ -699,17 +680,13 @@ class ClusterMember:
         if self.halted is None:
             what = "member.json" if self._has_store else "raft/"
             hint = f"stop this instance; to rejoin, remove {what} from its data_dir"
-            self._stop_participating(
-                "removed", f"this instance was removed from the cluster; {hint}"
-            )
+            self._stop_participating("removed", f"this instance was removed from the cluster; {hint}")
             self._leader = NO_MEMBER
             self._leaving = self._loop.create_task(self.stop_replica())
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def call_all_members(
-        self, method: str, params: Plain, seconds: float
-    ) -> Mapping[str, Plain]:
+    async def call_all_members(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
         """
         Call `method` on all other members concurrently, with a timeout of `seconds`.
 

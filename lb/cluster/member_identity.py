@@ -29,13 +29,7 @@ from lb.storage.atomic_file import (
 )
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.log_store import LogStore, PreallocSizes
-from lb.storage.recovery import (
-    LOG_DIRECTORY,
-    SYNC_FAILURE_FILE,
-    RecoveredState,
-    read_log,
-    segment_files,
-)
+from lb.storage.recovery import LOG_DIRECTORY, SYNC_FAILURE_FILE, RecoveredState, read_log, segment_files
 from lb.storage.snapshot_file import parse_snapshot_name
 from lb.storage.wal import CorruptLog, LogIdentity
 
@@ -115,8 +109,7 @@ class IdentityFiles:
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError) as error:
             raise StartError(
                 f"cannot load {self._path}: {error_reason(error)}",
-                f"remove that file and {self.log_path}; this instance then rejoins with a new "
-                "member ID",
+                f"remove that file and {self.log_path}; this instance then rejoins with a new member ID",
             ) from error
 
     def write(self, identity: MemberIdentity) -> None:
@@ -231,8 +224,7 @@ class IdentityFiles:
         self.write(identity)
         if self.has_log:
             log.info(
-                "the cluster state is now in an external store, so this instance's Raft log was "
-                "moved to %s",
+                "the cluster state is now in an external store, so this instance's Raft log was moved to %s",
                 self.move_log_aside("moved"),
             )
 

@@ -12,13 +12,7 @@ from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.leader_tasks import MemberReport
 from lb.cluster.peer_diagnosis import MemberDiagnosis, diagnose_from_report, probe_member
-from lb.cluster.proposals import (
-    PROPOSAL_ERRORS,
-    NoQuorum,
-    NotStored,
-    RefusedError,
-    UnknownOutcome,
-)
+from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, NotStored, RefusedError, UnknownOutcome
 from lb.registry import Actor, BumpRevision, Member, MoveMember, RaiseFeatureLevel, SetElection
 
 if TYPE_CHECKING:
@@ -55,9 +49,7 @@ class MemberMonitor:
         self.diagnoses: dict[
             str, MemberDiagnosis
         ] = {}  # Members that are running but not working with this one.
-        self.foreign_instance = (
-            ""  # Describes a configured instance that belongs to another cluster.
-        )
+        self.foreign_instance = ""  # Describes a configured instance that belongs to another cluster.
         # Configured names that are not members, with advice.
         self.non_members: Mapping[str, str] = {}
         self.members_changed = asyncio.Event()  # Set when the members may have changed.
@@ -76,9 +68,7 @@ class MemberMonitor:
                 ):
                     await self.members_changed.wait()
             if self._loop.time() < polled_at + FAST_POLL_INTERVAL_S:
-                await asyncio.sleep(
-                    FAST_POLL_INTERVAL_S
-                )  # Coalesce joins that happen in quick succession.
+                await asyncio.sleep(FAST_POLL_INTERVAL_S)  # Coalesce joins that happen in quick succession.
             polled_at = self._loop.time()
             await self.poll_members()
             self.clock_skew = describe_clock_skew(self.reports, cluster.wall())
@@ -183,12 +173,7 @@ class MemberMonitor:
         """On the leader, switch the election algorithm once all members' config files agree."""
         cluster, replica, config = self._cluster, self._cluster.replica, self._cluster.config()
         rule = config.election if config else None
-        if (
-            rule is None
-            or replica is None
-            or not replica.has_embedded_log
-            or not replica.is_ready_leader
-        ):
+        if rule is None or replica is None or not replica.has_embedded_log or not replica.is_ready_leader:
             return
         others = {each.name for each in replica.registry.members.values()} - {cluster.name}
         named = {self.reports.get(name, {}).get("election") for name in others} | {rule}
@@ -220,9 +205,7 @@ class MemberMonitor:
         async def diagnose(member: Member) -> MemberDiagnosis | None:
             if member.id in up:
                 diagnosis = diagnose_from_report(self.reports.get(member.name, {}), ours)
-                return (
-                    None if diagnosis.stuck else diagnosis
-                )  # `ClusterStatus.stuck` reports it instead.
+                return None if diagnosis.stuck else diagnosis  # `ClusterStatus.stuck` reports it instead.
             if (refusal := refusals.get(member.id)) and refusal.code == "second":
                 return MemberDiagnosis(f"{refusal.message} ({refusal.hint})")
             return await probe_member(peers, member, ours)
@@ -238,9 +221,7 @@ class MemberMonitor:
         """Check whether configured instances are outside this cluster, or in a different one."""
         cluster = self._cluster
         config = cluster.config()
-        known = {each.address for each in cluster.active.registry.members.values()} | {
-            cluster.address
-        }
+        known = {each.address for each in cluster.active.registry.members.values()} | {cluster.address}
         if config is None or cluster.replica is None:
             return
         before, self.foreign_instance = self.foreign_instance, ""
@@ -280,17 +261,13 @@ class MemberMonitor:
         while (replica := cluster.require_replica()).registry.level < level:
             known = self._common_feature_level()
             if known >= level:
-                await (
-                    self.poll_members()
-                )  # A member may have been downgraded since its last report.
+                await self.poll_members()  # A member may have been downgraded since its last report.
                 known = self._common_feature_level()
             if known >= level:
                 await replica.propose(RaiseFeatureLevel(by=by, at=cluster.wall(), level=known))
                 return
             if self._loop.time() > deadline:
-                old = [
-                    name for name, report in self.reports.items() if report.get("level", 0) < level
-                ]
+                old = [name for name, report in self.reports.items() if report.get("level", 0) < level]
                 named = f": {', '.join(sorted(old))}" if old else ""
                 raise RefusedError(
                     "needs-upgrade",
@@ -305,8 +282,7 @@ class MemberMonitor:
         own = bool(cluster.replica and cluster.replica.disk_problem)
         voters = [each.name for each in cluster.registry.members.values() if each.voter]
         return bool(voters) and all(
-            own if name == cluster.name else bool(self.reports.get(name, {}).get("full"))
-            for name in voters
+            own if name == cluster.name else bool(self.reports.get(name, {}).get("full")) for name in voters
         )
 
     def _common_feature_level(self) -> int:
@@ -314,9 +290,7 @@ class MemberMonitor:
         reports = self.member_reports()
         others = {each.name for each in self._cluster.require_replica().registry.members.values()}
         others.discard(self._cluster.name)
-        return common_feature_level(
-            reports[each].level if each in reports else 0 for each in others
-        )
+        return common_feature_level(reports[each].level if each in reports else 0 for each in others)
 
     def member_reports(self) -> Mapping[str, MemberReport]:
         return {
@@ -337,8 +311,7 @@ def describe_clock_skew(reports: Mapping[str, Mapping[str, Any]], wall: float) -
         if abs(seconds) >= CLOCK_SKEW_MIN_S
     ]
     return (
-        f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronize them "
-        "with NTP"
+        f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronize them with NTP"
         if parts
         else ""
     )

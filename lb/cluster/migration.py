@@ -27,9 +27,7 @@ from lb.registry import Actor, MigrateRegistry, Registry
 EMBEDDED_LOG = "members"  # The migration target that stands for the embedded log.
 
 
-async def migrate_registry(
-    cluster: ClusterMember, to: str, by: Actor, password: str = ""
-) -> dict[str, Any]:
+async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password: str = "") -> dict[str, Any]:
     """
     Block writes in the current log and copy the registry to its new location.
 
@@ -87,9 +85,7 @@ def destination_config(config: GroupConfig | None, url: str, password: str) -> G
     return config.model_copy(update={"store": url, "store_password": password})
 
 
-async def _copy_to_store(
-    cluster: ClusterMember, journal: Journal, version: int, by: Actor
-) -> dict[str, Any]:
+async def _copy_to_store(cluster: ClusterMember, journal: Journal, version: int, by: Actor) -> dict[str, Any]:
     copied = JournalState(registry_for_store(cluster.registry, cluster.wall())).snapshot()
     try:
         if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
@@ -122,8 +118,7 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
                 "--to members`",
             )
         raise StoreError(
-            "the destination already holds a cluster's state, at revision "
-            f"{replay.registry.revision}",
+            f"the destination already holds a cluster's state, at revision {replay.registry.revision}",
             "specify a different path after the servers, for example etcd://10.0.0.9/lb/two",
         )
     return saved.version

@@ -18,39 +18,19 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.member_identity import MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
-from lb.cluster.proposals import (
-    DISK_FULL,
-    DISK_HUNG,
-    NoQuorum,
-    RefusedError,
-    UnknownOutcome,
-)
+from lb.cluster.proposals import DISK_FULL, DISK_HUNG, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
 from lb.cluster.status import Role as RoleWord
-from lb.cluster.transport.peers import (
-    PeerIdentity,
-    PeerRefused,
-    PeerTimeout,
-    PeerUnreachable,
-    RpcHandler,
-)
+from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable, RpcHandler
 from lb.raft.messages import Role, Status
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    Member,
-    find_member,
-    to_dict,
-)
+from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import refuse_migrated
 from lb.renames import public_name
 
 BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.
 
 Plain = dict[str, Any]
-Progress = dict[
-    str, tuple[int | None, int | None]
-]  # By name; see `ClusterOperations.replication_progress`.
+Progress = dict[str, tuple[int | None, int | None]]  # By name; see `ClusterOperations.replication_progress`.
 
 ROLES: Mapping[Role, RoleWord] = {
     Role.LEADER: "leader",
@@ -102,9 +82,7 @@ class ClusterOperations(LeaderRpc):
             leader_changes=cluster.leader_logger.changes,
             sync_times=replica.sync_times if replica else NO_SYNCS,
             store=(config.store or "") if (config := cluster.config()) else "",
-            rollback_window_s=tasks.rollback_window_left_s()
-            if (tasks := cluster.leader_tasks)
-            else 0.0,
+            rollback_window_s=tasks.rollback_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
             stuck=self._stuck_members(),
             non_members=cluster.monitor.non_members,
         )
@@ -160,19 +138,14 @@ class ClusterOperations(LeaderRpc):
     def _stuck_members(self) -> dict[str, str]:
         """Return the reasons, by name, of members that have stopped or cannot write to disk."""
         report = self._problems_by_member()
-        return {
-            name: reason for name in sorted(report) if (reason := _unavailable_reason(report[name]))
-        }
+        return {name: reason for name in sorted(report) if (reason := _unavailable_reason(report[name]))}
 
     def _disk_full_warning(self) -> str:
         """Warn about members whose disk is nearly full, which has no other early symptom."""
         known = sorted(self._problems_by_member().items())
         stuck = ("", DISK_HUNG, DISK_FULL)
         names = ", ".join(name for name, report in known if report.get("full", "") not in stuck)
-        reason = (
-            "the disk of node.data_dir is nearly full; free some space, or changes will soon be "
-            "rejected"
-        )
+        reason = "the disk of node.data_dir is nearly full; free some space, or changes will soon be rejected"
         return f"{names}: {reason}" if names else ""
 
     def _problems_by_member(self) -> dict[str, Plain]:
@@ -180,10 +153,7 @@ class ClusterOperations(LeaderRpc):
 
     def _own_problems(self) -> Plain:
         trouble, replica = self._cluster.halted, self._cluster.replica
-        return {
-            "trouble": trouble.state if trouble else "",
-            "full": replica.disk_problem if replica else "",
-        }
+        return {"trouble": trouble.state if trouble else "", "full": replica.disk_problem if replica else ""}
 
     def _registry_age_s(self) -> float:
         """Return the seconds since the registry in use was last known to be current."""
@@ -197,9 +167,7 @@ class ClusterOperations(LeaderRpc):
         if replica is None:
             return tuple(map(_base_member_status, members))
         status = replica.status()
-        progress = (
-            self.replication_progress() if replica.is_leader else self._progress_from_leader()
-        )
+        progress = self.replication_progress() if replica.is_leader else self._progress_from_leader()
         return tuple(self._member_status(each, status, progress) for each in members)
 
     def _member_status(self, member: Member, status: Status, progress: Progress) -> MemberStatus:
@@ -224,9 +192,7 @@ class ClusterOperations(LeaderRpc):
             match=match,
             lag=None if match is None else max(status.commit - match, 0),
             # Use the more recent of the leader's contact with the member and this instance's.
-            last_contact_ms=min(
-                (ago for ago in (contact, own_contact) if ago is not None), default=None
-            ),
+            last_contact_ms=min((ago for ago in (contact, own_contact) if ago is not None), default=None),
             version=report.get("version", ""),
             uptime_s=report.get("uptime_s"),
             config_hash=report.get("config_hash", ""),
@@ -319,9 +285,7 @@ class ClusterOperations(LeaderRpc):
             return await self.remove(name, force, by)
         except UnknownOutcome:
             cluster = self._cluster
-            if name == cluster.name and await cluster.wait_until(
-                lambda: cluster.halted is not None, 1.0
-            ):
+            if name == cluster.name and await cluster.wait_until(lambda: cluster.halted is not None, 1.0):
                 return {
                     "revision": cluster.registry.revision
                 }  # This member was removed, and was disconnected before the response arrived.
@@ -366,9 +330,7 @@ class ClusterOperations(LeaderRpc):
                 "see docs/how-to/external-stores.md for what to do instead",
             )
 
-    async def call_all_members(
-        self, method: str, params: Plain, seconds: float
-    ) -> Mapping[str, Plain]:
+    async def call_all_members(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
         return await self._cluster.call_all_members(method, params, seconds)
 
     def backup(self) -> Plain:
@@ -379,10 +341,7 @@ class ClusterOperations(LeaderRpc):
     def rpc_handlers(self) -> Mapping[str, RpcHandler]:
         """Return the RPC handlers that peers may call, by method name."""
         own = {"who": self._handle_who, "join": self._handle_join, "invite": self._handle_invite}
-        return {
-            **{name: with_rpc_errors(each) for name, each in own.items()},
-            **self.leader_rpc_handlers(),
-        }
+        return {**{name: with_rpc_errors(each) for name, each in own.items()}, **self.leader_rpc_handlers()}
 
     def status_report(self) -> Plain:
         """Return the cluster-related part of the status sent to peers; see `MemberMonitor`."""
@@ -430,15 +389,13 @@ class ClusterOperations(LeaderRpc):
         name, address, id_ = params["name"], params["address"], params["member"]
         if claim.name != name:
             raise RefusedError(
-                "forbidden",
-                f'instance "{claim.name}" cannot join under the different name "{name}"',
+                "forbidden", f'instance "{claim.name}" cannot join under the different name "{name}"'
             )
         now = replica.registry
         if claim.level < now.level:
             raise RefusedError(
                 "needs-upgrade",
-                f"{name} supports feature level {claim.level}, but this cluster requires level "
-                f"{now.level}",
+                f"{name} supports feature level {claim.level}, but this cluster requires level {now.level}",
                 f"upgrade {name} to the version that the other members run",
             )
         by = Actor(member=name, source="group")
@@ -476,26 +433,16 @@ def _unavailable_reason(report: Plain) -> str:
     return ""
 
 
-def _describe_lost_voters(
-    cluster_status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]
-) -> str:
+def _describe_lost_voters(cluster_status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]) -> str:
     """Describe the unavailable voters, the remaining failure tolerance and the remedy."""
     unresponsive = [
-        each.name
-        for each in cluster_status.members
-        if each.role == "voter" and each.is_unresponsive
+        each.name for each in cluster_status.members if each.role == "voter" and each.is_unresponsive
     ]
     if not cluster_status.quorum:
         unresponsive = []  # Without a quorum, `lb cluster status` gives fuller advice.
-    more = (
-        f"only {cluster_status.failure_tolerance} more"
-        if cluster_status.failure_tolerance
-        else "no more"
-    )
+    more = f"only {cluster_status.failure_tolerance} more" if cluster_status.failure_tolerance else "no more"
     found = [
-        format_diagnoses(
-            {name: diagnosis for name, diagnosis in diagnoses.items() if cluster_status.quorum}
-        )
+        format_diagnoses({name: diagnosis for name, diagnosis in diagnoses.items() if cluster_status.quorum})
     ]
     unresponsive = [name for name in unresponsive if name not in diagnoses]
     if unresponsive:
@@ -505,7 +452,5 @@ def _describe_lost_voters(
             "restart the member or, if it is permanently gone, run `lb cluster remove "
             f"{unresponsive[0]}`"
         )
-    stuck = (
-        f"{name} {reason}" for name, reason in cluster_status.stuck.items() if name not in diagnoses
-    )
+    stuck = (f"{name} {reason}" for name, reason in cluster_status.stuck.items() if name not in diagnoses)
     return "; ".join(filter(None, [*found, *stuck]))

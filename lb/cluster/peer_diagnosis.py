@@ -57,8 +57,7 @@ async def probe_member(
     except PeerRefused as error:
         hint = f" ({error.hint})" if error.hint else ""
         return MemberDiagnosis(
-            f"the member rejects this instance: {error.message}{hint}",
-            can_vote=error.code != "not-admitted",
+            f"the member rejects this instance: {error.message}{hint}", can_vote=error.code != "not-admitted"
         )
     except PeerUnreachable as error:
         if error.dns_failed:
@@ -96,8 +95,7 @@ def diagnose_from_report(report: Mapping[str, Any], local: ClusterLocation) -> M
                 f"the member belongs to a different cluster, {report['group']}", can_vote=False
             )
         return MemberDiagnosis(
-            "the instance has not joined the cluster; run `lb cluster status` on it for details",
-            False,
+            "the instance has not joined the cluster; run `lb cluster status` on it for details", False
         )
     return MemberDiagnosis("")
 
@@ -115,7 +113,5 @@ def explain_no_quorum(diagnoses: Mapping[str, MemberDiagnosis], voters: Iterable
     """Explain a missing leader from the diagnoses. `voters` names all the other voters."""
     text = format_diagnoses(diagnoses)
     if diagnoses and all(diagnosis.stuck for diagnosis in diagnoses.values()):
-        text += (
-            f"; if this cannot be fixed, run `lb cluster recover --lost {','.join(sorted(voters))}`"
-        )
+        text += f"; if this cannot be fixed, run `lb cluster recover --lost {','.join(sorted(voters))}`"
     return text

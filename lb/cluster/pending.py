@@ -73,9 +73,7 @@ class PendingProposals:
         self._reads.pop(ctx, None)
         log_index = self._index_by_ctx.pop(ctx, None)
         if log_index in self._by_index:
-            self._by_index[log_index] = [
-                each for each in self._by_index[log_index] if not each[1].done()
-            ]
+            self._by_index[log_index] = [each for each in self._by_index[log_index] if not each[1].done()]
             if not self._by_index[log_index]:
                 del self._by_index[log_index]
 
@@ -98,9 +96,7 @@ class PendingProposals:
     def on_applied(self, entry: Entry, applied: AppliedEntry) -> None:
         """Resolve the proposals that were waiting on this entry's index."""
         for term, future in self._by_index.pop(entry.index, ()):
-            resolve_if_pending(
-                future, applied if term == entry.term else AttemptOutcome.NOT_APPLIED
-            )
+            resolve_if_pending(future, applied if term == entry.term else AttemptOutcome.NOT_APPLIED)
 
     def on_snapshot_installed(self, index: int) -> None:
         """Resolve proposals up to `index` as unknown, because a snapshot replaced their entries."""

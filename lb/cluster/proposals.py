@@ -72,8 +72,7 @@ def check_entry_size(size: int, bytes_max: int, where: str) -> None:
     if size > bytes_max:
         raise RefusedError(
             "too-large",
-            f"this change needs {size} bytes in the {where}, but the limit for one entry is "
-            f"{bytes_max}",
+            f"this change needs {size} bytes in the {where}, but the limit for one entry is {bytes_max}",
             "split the change, for example with one PATCH /v1/upstreams/NAME per upstream",
         )
 

@@ -33,13 +33,7 @@ from lb.cluster.proposals import (
     unknown_outcome_error,
 )
 from lb.cluster.snapshots import Snapshotter
-from lb.cluster.state_machine import (
-    AppliedEntry,
-    BadStateError,
-    CannotApplyError,
-    StateMachine,
-    decode_state,
-)
+from lb.cluster.state_machine import AppliedEntry, BadStateError, CannotApplyError, StateMachine, decode_state
 from lb.cluster.status import NO_SYNCS
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.log import MemoryLog
@@ -112,9 +106,7 @@ class RaftReplica:
     has_embedded_log = True  # The log is embedded: members vote and have a match index.
     store_error = ""  # The external store's error, if any; see `JournalReplica`.
 
-    def __init__(
-        self, storage: LogStore, recovered: RecoveredState, callbacks: ReplicaCallbacks
-    ) -> None:
+    def __init__(self, storage: LogStore, recovered: RecoveredState, callbacks: ReplicaCallbacks) -> None:
         meta = recovered.snapshot
         registry = Registry(id=storage.identity.cluster.hex())
         if recovered.data is not None:
@@ -131,12 +123,7 @@ class RaftReplica:
             (recovered.base_index, recovered.base_term),
         )
         self.node = Node(
-            Config(
-                storage.identity.member,
-                ELECTION_TICKS,
-                HEARTBEAT_TICKS,
-                election=registry.election,
-            ),
+            Config(storage.identity.member, ELECTION_TICKS, HEARTBEAT_TICKS, election=registry.election),
             self._log,
             recovered.hard,
             recovered.conf,
@@ -155,9 +142,7 @@ class RaftReplica:
         self._leader_changed: asyncio.Future[None] = self._loop.create_future()
         self._unreachable: set[int] = set()
         self._installs: dict[int, Snapshot] = {}  # Keyed by `PersistRequest.seq`.
-        self._snapshots = Snapshotter(
-            self.node, self.machine, self._log, self._disk, self._run_if_running
-        )
+        self._snapshots = Snapshotter(self.node, self.machine, self._log, self._disk, self._run_if_running)
         self._restoring: asyncio.Task[None] | None = None
         for note in recovered.notes:
             log.warning("%s", note)
@@ -264,9 +249,7 @@ class RaftReplica:
     @property
     def is_ready_leader(self) -> bool:
         """Whether this member leads and has applied all entries from earlier terms."""
-        return self.is_leader and self.node.state.log.matches(
-            self.node.applied_index, self.node.term
-        )
+        return self.is_leader and self.node.state.log.matches(self.node.applied_index, self.node.term)
 
     # --- Requests -----------------------------------------------------------------------------
 
@@ -287,15 +270,11 @@ class RaftReplica:
                 raise ProposalDropped("this member is no longer the cluster leader")
             self.node.propose(data, ctx)
 
-        applied = await self._propose_with_retries(
-            attempt, repeatable=command.idempotency_key is not None
-        )
+        applied = await self._propose_with_retries(attempt, repeatable=command.idempotency_key is not None)
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
-    async def change_membership(
-        self, kind: MemberChange, member: int, context: bytes = b""
-    ) -> AppliedEntry:
+    async def change_membership(self, kind: MemberChange, member: int, context: bytes = b"") -> AppliedEntry:
         """
         Commit a membership change. Only the leader may call this.
 
@@ -414,9 +393,7 @@ class RaftReplica:
 
     def _no_quorum_error(self) -> NoQuorum:
         if not self._running:
-            return NoQuorum(
-                "this cluster member has stopped", "run `lb cluster status` for details"
-            )
+            return NoQuorum("this cluster member has stopped", "run `lb cluster status` for details")
         return NoQuorum(
             "the cluster has no leader: a quorum of voters is not reachable",
             "run `lb cluster status` for details; traffic is still being served",
@@ -497,9 +474,7 @@ class RaftReplica:
     def _schedule_tick(self) -> None:
         """Set the timer for the next tick on which the core may have work."""
         ticks = 1
-        if can_batch_ticks(
-            self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S
-        ):
+        if can_batch_ticks(self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S):
             ticks = 2 * HEARTBEAT_TICKS
             if self.is_leader:
                 ticks = HEARTBEAT_TICKS - self._since_heartbeat % HEARTBEAT_TICKS
@@ -528,22 +503,16 @@ class RaftReplica:
                 self.node.report_unreachable(self._unreachable.pop())
                 driver.process_ready(self.node, self)
         except AssertionError:
-            log.exception(
-                "internal error: this cluster member's Raft state is inconsistent; this is a bug"
-            )
+            log.exception("internal error: this cluster member's Raft state is inconsistent; this is a bug")
             self.halt(
-                "its consensus state is inconsistent",
-                "report the traceback above, and restart this instance",
+                "its consensus state is inconsistent", "report the traceback above, and restart this instance"
             )
         except (NotLeader, ProposalDropped):
             raise  # These are normal rejections, which the caller handles.
         except Exception:
             # The state may be partly updated, so continuing would be unsafe.
             log.exception("this cluster member has failed; this is a bug")
-            self.halt(
-                "an internal error occurred",
-                "report the traceback above, and restart this instance",
-            )
+            self.halt("an internal error occurred", "report the traceback above, and restart this instance")
 
     def _run_if_running(self, work: Callable[[], None]) -> None:
         if self._running:
@@ -581,9 +550,7 @@ class RaftReplica:
             if has_space:
                 self._disk.submit(persist)
             else:
-                log.error(
-                    "not enough disk space for a snapshot of the cluster state: free disk space"
-                )
+                log.error("not enough disk space for a snapshot of the cluster state: free disk space")
                 self._loop.call_later(DISK_FULL_RETRY_S, put)
 
         def put() -> None:
@@ -604,10 +571,7 @@ class RaftReplica:
             {"message": "a snapshot of the cluster state failed; this is a bug", "exception": error}
         )
         # Later entries would otherwise be applied to the wrong state.
-        self.halt(
-            "it could not install a snapshot",
-            "report the traceback above, and restart this instance",
-        )
+        self.halt("it could not install a snapshot", "report the traceback above, and restart this instance")
 
     async def _restore(self, snapshot: Snapshot, before: asyncio.Task[None] | None) -> None:
         if before is not None:  # An earlier restore must not finish after this one.

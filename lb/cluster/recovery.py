@@ -18,9 +18,7 @@ from lb.errors import AccordError, error_reason
 from lb.registry import Actor, BumpRevision
 
 
-async def force_new_cluster(
-    cluster: ClusterMember, lost: tuple[str, ...], by: Actor
-) -> dict[str, Any]:
+async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: Actor) -> dict[str, Any]:
     """
     Start a new single-member cluster from the local registry, like etcd's --force-new-cluster.
 
@@ -48,9 +46,7 @@ async def force_new_cluster(
     probes = [probe_member(peers, each, location) for each in voters.values()] if peers else []
     diagnoses = await asyncio.gather(*probes)
     running = {
-        name: diagnosis
-        for name, diagnosis in zip(voters, diagnoses, strict=True)
-        if diagnosis is not None
+        name: diagnosis for name, diagnosis in zip(voters, diagnoses, strict=True) if diagnosis is not None
     }
     if voting := {name: diagnosis for name, diagnosis in running.items() if diagnosis.can_vote}:
         names = f"{', '.join(sorted(voting))} {'is' if len(voting) == 1 else 'are'}"
@@ -69,18 +65,14 @@ async def force_new_cluster(
     backup_path = ""
     try:
         backup_path = await asyncio.to_thread(cluster.files.move_log_aside, "lost")
-        await cluster.bootstrap.start_new_cluster(
-            registry_for_new_cluster(registry, cluster.wall())
-        )
+        await cluster.bootstrap.start_new_cluster(registry_for_new_cluster(registry, cluster.wall()))
     except (AccordError, OSError) as error:
         if backup_path:
             await asyncio.to_thread(cluster.files.restore_moved_log, backup_path, identity)
         await cluster.start_replica(identity)
         if isinstance(error, OSError):
             reason = f"cannot move {cluster.files.log_path} aside: {error_reason(error)}"
-            raise RefusedError(
-                "conflict", reason, "check the disk that holds node.data_dir"
-            ) from error
+            raise RefusedError("conflict", reason, "check the disk that holds node.data_dir") from error
         raise
     alive = {name: diagnosis.reason for name, diagnosis in running.items()}
     result = {"cluster": cluster.registry.id, "revision": cluster.registry.revision}

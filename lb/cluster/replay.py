@@ -225,11 +225,7 @@ class JournalState:
             header = orjson.loads(line)
             replay = cls(decode_state(state), position)
             replay.last_batch = tuple(header["last"])
-            replay.index, replay.term, replay.leader = (
-                header["index"],
-                header["term"],
-                header["leader"],
-            )
+            replay.index, replay.term, replay.leader = (header["index"], header["term"], header["leader"])
             replay.probe_pending = header["doubted"]
             replay._writers = dict(header["writers"])
         except (KeyError, ValueError, TypeError) as error:

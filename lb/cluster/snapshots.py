@@ -110,10 +110,7 @@ class Snapshotter:
         self.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler(
-                {
-                    "message": "a snapshot of the cluster state failed; this is a bug",
-                    "exception": error,
-                }
+                {"message": "a snapshot of the cluster state failed; this is a bug", "exception": error}
             )
 
     def _compact(self, *, keep_trailing: bool) -> None:

@@ -32,11 +32,7 @@ from lb.support.fast_dataclass import dataclass
 STATE_FORMAT = 1
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
-CHANGES = {
-    MemberChange.ADD_LEARNER: "add",
-    MemberChange.PROMOTE: "promote",
-    MemberChange.REMOVE: "remove",
-}
+CHANGES = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
 
 
 class CannotApplyError(AccordError):
@@ -151,6 +147,4 @@ def decode_state(data: bytes) -> Registry:
     try:
         return registry_from_dict(orjson.loads(decompress(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise BadStateError(
-            f"the saved cluster state (snapshot) is not valid: {error!r}"
-        ) from error
+        raise BadStateError(f"the saved cluster state (snapshot) is not valid: {error!r}") from error

@@ -20,15 +20,7 @@ from lb.cluster.replay import JournalState
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.raft.membership import MemberChange
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    Member,
-    Registry,
-    bumped_revision,
-    encode_member,
-    find_member,
-)
+from lb.registry import FEATURE_LEVEL, Actor, Member, Registry, bumped_revision, encode_member, find_member
 from lb.registry.revision_bump import REVISION_BUMP
 
 if TYPE_CHECKING:
@@ -55,11 +47,7 @@ class StoreBootstrap(Bootstrap):
             replay = await read_snapshot(journal) or await self._seed_store(journal)
             identity = await asyncio.to_thread(self._load_or_create_identity, replay.registry)
             replica = JournalReplica(
-                journal,
-                replay,
-                identity.member,
-                cluster.replica_callbacks(),
-                cluster.on_store_diverged,
+                journal, replay, identity.member, cluster.replica_callbacks(), cluster.on_store_diverged
             )
             await replica.open()
             replica.start()
@@ -99,9 +87,7 @@ class StoreBootstrap(Bootstrap):
         cluster = self._cluster
         stored = cluster.active.stored
         salvaged = cluster.files.salvage_registry() if cluster.files.has_log else None
-        others = {each.name for each in (salvaged.members if salvaged else {}).values()} - {
-            cluster.name
-        }
+        others = {each.name for each in (salvaged.members if salvaged else {}).values()} - {cluster.name}
         if others:
             names = ", ".join(sorted(others))
             raise StoreError(
@@ -149,9 +135,7 @@ class StoreBootstrap(Bootstrap):
             return
         above = registry.revision - active.stored.revision
         if above < 0 or (above < REVISION_BUMP and not replica.has_applied(active.position)):
-            raise _store_rollback_error(
-                registry, f"this instance has seen revision {active.stored.revision}"
-            )
+            raise _store_rollback_error(registry, f"this instance has seen revision {active.stored.revision}")
 
     async def _require_not_behind_peers(self, replica: JournalReplica) -> None:
         """
@@ -167,9 +151,7 @@ class StoreBootstrap(Bootstrap):
         if newest > replica.registry.revision:
             await replica.read_barrier()  # The revision may have been written since the last read.
             if newest > replica.registry.revision:
-                raise _store_rollback_error(
-                    replica.registry, f"other members have seen revision {newest}"
-                )
+                raise _store_rollback_error(replica.registry, f"other members have seen revision {newest}")
 
     async def _add_self_as_member(self, replica: JournalReplica, identity: MemberIdentity) -> None:
         """Add this instance as a member, replacing an unresponsive member with the same name."""
@@ -200,8 +182,7 @@ class StoreBootstrap(Bootstrap):
             raise StoreError(
                 f"the name {previous.name} is already used by the instance at {previous.address}, "
                 "which is not responding",
-                "if that instance stays down, this instance replaces it after "
-                f"{REPLACE_AFTER_S:.0f} s",
+                f"if that instance stays down, this instance replaces it after {REPLACE_AFTER_S:.0f} s",
             )
 
 
@@ -227,6 +208,4 @@ async def read_snapshot(journal: Journal) -> JournalState | None:
 
 def registry_for_store(registry: Registry, at: float) -> Registry:
     """Prepare a registry to seed a store, bumping its revision so that none is reused."""
-    return replace(
-        registry, revision=bumped_revision(registry, at), members={}, removed=(), moved=""
-    )
+    return replace(registry, revision=bumped_revision(registry, at), members={}, removed=(), moved="")

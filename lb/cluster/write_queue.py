@@ -32,9 +32,7 @@ class WriteQueue:
         self._items: deque[QueuedItem] = deque()
         self._item_added = asyncio.Event()
         self._expected_items = 0  # Items sent or queued when the last write finished.
-        self._batch_deadline = (
-            0.0  # Loop time until which the next batch waits for that many items.
-        )
+        self._batch_deadline = 0.0  # Loop time until which the next batch waits for that many items.
 
     def __len__(self) -> int:
         return len(self._items)

@@ -27,12 +27,8 @@ class AcmeHostName(HostPattern):
         name = HostPattern.parse(self, value)
         if name.startswith("*."):
             raise value_error(
-                (
-                    f"{quote_value(name)} is a wildcard, which requires the "
-                    "unsupported DNS-01 challenge"
-                ),
-                "list each host name, or obtain the certificate with certbot: see"
-                " docs/how-to/tls.md",
+                (f"{quote_value(name)} is a wildcard, which requires the unsupported DNS-01 challenge"),
+                "list each host name, or obtain the certificate with certbot: see docs/how-to/tls.md",
             )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():
             raise value_error(
@@ -66,13 +62,10 @@ class Certificate(SectionWithInternals):
 
     cert: File = setting(
         "",
-        "Certificate chain (PEM file): the server certificate, followed by any intermediate"
-        " certificates.",
+        "Certificate chain (PEM file): the server certificate, followed by any intermediate certificates.",
         "example.pem",
     )
-    key: File = setting(
-        "", "Private key of the certificate (PEM file, without a passphrase).", "example.key"
-    )
+    key: File = setting("", "Private key of the certificate (PEM file, without a passphrase).", "example.key")
     acme: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         "Host names to obtain and renew certificates for automatically, instead of using cert and"
@@ -115,13 +108,10 @@ class Acme(Section):
 
     noun = "[acme]"
 
-    email: String | None = setting(
-        None, "Contact email address for the ACME account.", "ops@example.com"
-    )
+    email: String | None = setting(None, "Contact email address for the ACME account.", "ops@example.com")
     directory: Annotated[str, DirectoryUrl()] = setting(
         "https://acme-v02.api.letsencrypt.org/directory",
-        "Directory URL of the ACME CA. By requesting certificates, you agree to the CA's terms of"
-        " service.",
+        "Directory URL of the ACME CA. By requesting certificates, you agree to the CA's terms of service.",
         "https://acme.internal/directory",
     )
     ca: File | None = setting(
@@ -139,9 +129,7 @@ class Acme(Section):
         None, "File that contains the ACME secret, as an alternative to `secret`.", "acme.secret"
     )
     eab_id: String | None = setting(
-        None,
-        "Key ID for external account binding (EAB), which some CAs, such as ZeroSSL, require.",
-        "kid-1",
+        None, "Key ID for external account binding (EAB), which some CAs, such as ZeroSSL, require.", "kid-1"
     )
     eab_key: Annotated[str, PlainSecret()] = setting(
         "", "HMAC key for external account binding (EAB).", repr=False
@@ -154,7 +142,6 @@ class Acme(Section):
     def _check_eab_complete(self) -> Acme:
         if bool(self.eab_id) != bool(self.eab_key or self.eab_key_file):
             raise value_error(
-                "external account binding requires both eab_id and its key",
-                "add eab_id and eab_key_file",
+                "external account binding requires both eab_id and its key", "add eab_id and eab_key_file"
             )
         return self

@@ -11,9 +11,7 @@ from lb.net.ip import unmap_ipv4
 # URL schemes that other tools use for plain and TLS backends. Used for error hints.
 _PLAIN_SCHEMES = frozenset({"http", "tcp", "h2c", "grpc", "ws"})
 _SECURE_SCHEMES = frozenset({"https", "h2", "grpcs", "wss", "tls", "ssl"})
-_DECORATED_LISTEN = re.compile(
-    r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s.*|;)?", re.IGNORECASE
-)
+_DECORATED_LISTEN = re.compile(r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s.*|;)?", re.IGNORECASE)
 UNIX_PATH_MAX = 107  # the size of sockaddr_un.sun_path, minus the NUL
 HOST_NAME_MAX = 253
 _KUBERNETES = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0-9-]{1,63})?")
@@ -70,15 +68,11 @@ def parse_listen_address(text: str) -> Address:
     if text.startswith("unix:"):
         return Address(path=_parse_unix_path(text))
     _reject_file_path(text)
-    if (suggestion := _DECORATED_LISTEN.fullmatch(text)) and text != suggestion[
-        1
-    ]:  # `443 ssl`, `http://:80`
+    if (suggestion := _DECORATED_LISTEN.fullmatch(text)) and text != suggestion[1]:  # `443 ssl`, `http://:80`
         raise BadAddressError(f'"{text}" is not an address', f'write "{suggestion[1]}"')
     host, port = _split_host_port(text, "8080")
     if host == "*":
-        raise BadAddressError(
-            f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces'
-        )
+        raise BadAddressError(f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces')
     if host == "localhost":
         # A name may resolve to several addresses, and they may change.
         raise BadAddressError(
@@ -130,9 +124,7 @@ def _reject_file_path(text: str) -> None:
     if text.startswith("//"):
         raise BadAddressError(f'"{text}" is not an address', f'write "{text.lstrip("/")}"')
     if text.startswith(("/", "./", "../", "@/")):
-        suggestion = (
-            f'write "unix:{text}"' if text.startswith("/") else 'for example "unix:/run/app.sock"'
-        )
+        suggestion = f'write "unix:{text}"' if text.startswith("/") else 'for example "unix:/run/app.sock"'
         raise BadAddressError(f'"{text}" is not an address', suggestion)
 
 
@@ -142,9 +134,7 @@ def _strip_scheme(text: str, scheme: str, rest: str) -> str:
     if scheme == "https" and rest == bare:
         return rest
     if scheme not in _PLAIN_SCHEMES | _SECURE_SCHEMES:
-        raise BadAddressError(
-            f'"{text}" is not an address', "only HTTP and HTTPS backends are supported"
-        )
+        raise BadAddressError(f'"{text}" is not an address', "only HTTP and HTTPS backends are supported")
     secure = scheme in _SECURE_SCHEMES
     if bare and ":" not in bare.rpartition("]")[2]:
         bare += ":443" if secure else ":80"
@@ -161,8 +151,7 @@ def _parse_srv_name(text: str) -> str:
         bare = name.rpartition(":")[0] if ":" in name else name
         hint = f'write "srv://{bare}"' if is_host_name(bare) and bare.startswith("_") else ""
         raise BadAddressError(
-            f'"{text}" is not a valid SRV address',
-            hint or 'for example "srv://_http._tcp.app.example"',
+            f'"{text}" is not a valid SRV address', hint or 'for example "srv://_http._tcp.app.example"'
         )
     return name
 
@@ -194,9 +183,7 @@ def _split_host_port(text: str, example: str, scheme: str = "") -> tuple[str, in
         host, separator, port = text[1:].partition("]:")
         if not separator or ":" not in host:
             bracketed = text if text.endswith("]") else f"[{text.strip('[]')}]"
-            raise BadAddressError(
-                f'"{text}" is not an address', f'write "{scheme}{bracketed}:{example}"'
-            )
+            raise BadAddressError(f'"{text}" is not an address', f'write "{scheme}{bracketed}:{example}"')
     else:
         host, separator, port = text.rpartition(":")
         if not separator:

@@ -26,8 +26,7 @@ class Token(Section):
     )
     token: Annotated[str, BearerToken()] = setting(
         "",
-        'The token itself, or "sha256:" followed by its SHA-256 digest. Accord retains only the'
-        " digest.",
+        'The token itself, or "sha256:" followed by its SHA-256 digest. Accord retains only the digest.',
         repr=False,
     )
     token_file: File | None = setting(
@@ -60,9 +59,7 @@ class Token(Section):
     def _check_role_restrictions(self) -> Token:
         if self.role == "register" and not self.upstreams:
             raise value_error(
-                "a register token requires at least one upstream",
-                'add upstreams = ["app"]',
-                at=("role",),
+                "a register token requires at least one upstream", 'add upstreams = ["app"]', at=("role",)
             )
         if self.role != "register" and self.upstreams:
             raise value_error(
@@ -86,13 +83,10 @@ class AdminTls(Section):
 
     cert: File = setting(
         ...,
-        "Certificate chain (PEM file): the server certificate, followed by any intermediate"
-        " certificates.",
+        "Certificate chain (PEM file): the server certificate, followed by any intermediate certificates.",
         "a.pem",
     )
-    key: File = setting(
-        ..., "Private key of the certificate (PEM file, without a passphrase).", "a.key"
-    )
+    key: File = setting(..., "Private key of the certificate (PEM file, without a passphrase).", "a.key")
 
 
 class Admin(Section):
@@ -130,9 +124,7 @@ class Admin(Section):
         ["lb.example.com"],
     )
     probe_address: Annotated[str, ListenAddress()] | None = restart_setting(
-        None,
-        "Additional plain HTTP address that serves only /livez, /readyz and /metrics.",
-        "0.0.0.0:9902",
+        None, "Additional plain HTTP address that serves only /livez, /readyz and /metrics.", "0.0.0.0:9902"
     )
 
     @field_validator("tokens", mode="after")
@@ -143,9 +135,7 @@ class Admin(Section):
         seen: set[str] = set()
         for index, token in enumerate(tokens):
             if token.name in seen:
-                raise value_error(
-                    f"{quote_value(token.name)} is listed twice", at=(str(index), "name")
-                )
+                raise value_error(f"{quote_value(token.name)} is listed twice", at=(str(index), "name"))
             seen.add(token.name)
         return tokens
 

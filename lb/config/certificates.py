@@ -112,16 +112,9 @@ def read_ca_bundle(name: str) -> CaBundle:
 
 def cert_key_paths(config: Config) -> set[tuple[str, str]]:
     """Return the (certificate, key) paths for listeners, admin API, cluster and upstreams."""
-    paths = {
-        files
-        for each in config.listener.values()
-        for pair in each.tls
-        for files in pair.file_pairs()
-    }
+    paths = {files for each in config.listener.values() for pair in each.tls for files in pair.file_pairs()}
     paths |= {(each.cert, each.key) for each in (config.admin.tls, cluster_tls(config)) if each}
-    return paths | {
-        (each.tls.cert, each.tls.key) for each in config.upstream.values() if each.tls.cert
-    }
+    return paths | {(each.tls.cert, each.tls.key) for each in config.upstream.values() if each.tls.cert}
 
 
 def cluster_tls(config: Config) -> ClusterTls | None:
@@ -163,9 +156,7 @@ def check_certificates(
         time.sleep(REREAD_INTERVAL_S)
 
 
-def _find_errors(
-    config: Config, tree: Mapping[str, Any]
-) -> Iterator[tuple[Path, BadCertificateError]]:
+def _find_errors(config: Config, tree: Mapping[str, Any]) -> Iterator[tuple[Path, BadCertificateError]]:
     for name, listener in config.listener.items():
         is_list = isinstance(tree.get("listener", {}).get(name, {}).get("tls"), list)
         for index, pair in enumerate(listener.tls):
@@ -221,8 +212,7 @@ def _find_warnings(config: Config) -> Iterator[str]:
             continue  # Already reported by `_find_errors`.
         if pair.not_after <= now:
             yield (
-                f"{cert} expired at {format_utc_minute(pair.not_after)}, so "
-                "clients will reject it: renew it"
+                f"{cert} expired at {format_utc_minute(pair.not_after)}, so clients will reject it: renew it"
             )
         if pair.not_before > now:
             yield f"{cert} is not valid yet according to this machine's clock"
@@ -272,9 +262,7 @@ def _check_key_matches(pem: bytes, cert: str, key: str) -> None:
         reason = (error.reason or "invalid PEM").replace("_", " ").lower()
         raise BadCertificateError(
             f"{cert} and {key} cannot be used: {reason}",
-            'each "-----BEGIN" and "-----END" marker must be on its own line'
-            if not error.reason
-            else "",
+            'each "-----BEGIN" and "-----END" marker must be on its own line' if not error.reason else "",
         ) from None
 
 

@@ -11,14 +11,7 @@ from lb.config.addresses import BadAddressError, parse_backend_address, parse_li
 from lb.config.secrets import PlainSecret, SharedSecrets
 from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
 from lb.config.store import StoreTls, StoreUrl
-from lb.config.value_types import (
-    Integer,
-    ListenAddress,
-    ValueType,
-    is_number,
-    quote_value,
-    value_error,
-)
+from lb.config.value_types import Integer, ListenAddress, ValueType, is_number, quote_value, value_error
 from lb.model import ElectionAlgorithm
 
 VOTERS_MAX = 7
@@ -35,8 +28,7 @@ class ClusterListenAddress(ListenAddress):
         text = ListenAddress.parse(self, value)
         if parse_listen_address(text).path:
             raise value_error(
-                "the cluster address must be a TCP address, not a Unix socket",
-                'for example "127.0.0.1:9901"',
+                "the cluster address must be a TCP address, not a Unix socket", 'for example "127.0.0.1:9901"'
             )
         return text
 
@@ -50,9 +42,7 @@ class MemberAddress(ValueType):
     def parse(self, value: object) -> str:
         """Parse `host:port`."""
         if is_number(value):
-            raise value_error(
-                f"{quote_value(value)} is not an address", 'for example "10.0.0.2:9901"'
-            )
+            raise value_error(f"{quote_value(value)} is not an address", 'for example "10.0.0.2:9901"')
         try:
             address = parse_backend_address(self.require_str(value))
         except BadAddressError as error:
@@ -89,13 +79,9 @@ class ClusterTls(Section):
     noun = "[cluster] tls"
 
     cert: File = setting(
-        ...,
-        "Certificate of this member (PEM file). It must be issued for the member's node.name.",
-        "a.pem",
+        ..., "Certificate of this member (PEM file). It must be issued for the member's node.name.", "a.pem"
     )
-    key: File = setting(
-        ..., "Private key of the certificate (PEM file, without a passphrase).", "a.key"
-    )
+    key: File = setting(..., "Private key of the certificate (PEM file, without a passphrase).", "a.key")
     ca: File = setting(
         ...,
         "CA certificate (PEM file) for verifying other members. No other CA is trusted.",
@@ -109,9 +95,7 @@ class Cluster(Section):
     noun = "[cluster]"
 
     listen: Annotated[str, ClusterListenAddress()] = restart_setting(
-        ...,
-        "Address on which this instance accepts connections from other cluster members.",
-        "10.0.0.1:9901",
+        ..., "Address on which this instance accepts connections from other cluster members.", "10.0.0.1:9901"
     )
     members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_setting(
         {},
@@ -177,8 +161,7 @@ class Cluster(Section):
     )
     secret_file: File | None = setting(
         None,
-        "File that contains the shared secret, as an alternative to `secret`. It is read again on"
-        " reload.",
+        "File that contains the shared secret, as an alternative to `secret`. It is read again on reload.",
         "cluster.secret",
     )
 

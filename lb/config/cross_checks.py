@@ -50,10 +50,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     config as
     written: an invalid value is absent from `config`, but must not be reported as missing.
     """
-    findings = [
-        *_check_duplicate_addresses(config),
-        *_check_admin(config, _get_table(tree, "admin")),
-    ]
+    findings = [*_check_duplicate_addresses(config), *_check_admin(config, _get_table(tree, "admin"))]
     findings += [*_check_cluster(config, _get_table(tree, "cluster")), *_check_acme(config)]
     findings += _check_route_conflicts(config, {} if error_free else _get_table(tree, "route"))
     if error_free and not findings:
@@ -66,9 +63,7 @@ def find_undefined_names(tree: Mapping[str, Any]) -> Iterator[Finding]:
     listeners, upstreams = _get_table(tree, "listener"), _get_table(tree, "upstream")
     for name in listeners:
         path: Path = ("listener", name, "upstream")
-        yield from _check_reference(
-            path, "upstream", _get_table(listeners, name).get("upstream"), upstreams
-        )
+        yield from _check_reference(path, "upstream", _get_table(listeners, name).get("upstream"), upstreams)
     for name, table in _get_table(tree, "route").items():
         route = table if isinstance(table, dict) else {}
         names = route.get("listener")
@@ -116,9 +111,7 @@ def _check_duplicate_addresses(config: Config) -> Iterator[Finding]:
             bound = [Address("0.0.0.0", address.port), Address("::", address.port)]
         other = next((taken[each] for each in bound if each in taken), None)
         if other is not None:
-            yield Finding(
-                path, f"{text} is already used by {other}", "choose another address or port"
-            )
+            yield Finding(path, f"{text} is already used by {other}", "choose another address or port")
         taken.update(dict.fromkeys(bound, owner))
 
 
@@ -147,9 +140,7 @@ def _check_admin(config: Config, raw: Mapping[str, Any]) -> Iterator[Finding]:
         )
     if admin.tls and parse_listen_address(admin.address).path:
         yield Finding(
-            ("admin", "tls"),
-            "TLS is not supported when the admin address is a Unix socket",
-            "remove it",
+            ("admin", "tls"), "TLS is not supported when the admin address is a Unix socket", "remove it"
         )
 
 
@@ -168,8 +159,7 @@ def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[Finding]:
     if not has_auth and not _is_loopback_only(cluster):
         yield Finding(
             ("cluster", "listen"),
-            "a cluster that other machines can reach requires tls or a secret to authenticate"
-            " members",
+            "a cluster that other machines can reach requires tls or a secret to authenticate members",
             'add secret_file = "cluster.secret", or tls',
         )
 
@@ -182,8 +172,7 @@ def _check_acme(config: Config) -> Iterator[Finding]:
                 yield Finding(
                     ("listener", name, "tls"),
                     "cluster members need a shared secret to answer each other's ACME challenges",
-                    'add [acme] with secret_file = "acme.secret", using the same secret on all'
-                    " members",
+                    'add [acme] with secret_file = "acme.secret", using the same secret on all members',
                 )
 
 
@@ -227,8 +216,7 @@ def _check_listener_upstreams(config: Config) -> Iterator[Finding]:
         if listener.upstream is None:
             yield Finding(
                 ("listener", name),
-                f"listener {quote_value(name)} has no upstream or route, and several upstreams are"
-                " defined",
+                f"listener {quote_value(name)} has no upstream or route, and several upstreams are defined",
                 f"add upstream = {quote_value(next(iter(config.upstream)))}, or a [route.NAME]",
                 at_key=True,
             )
@@ -237,9 +225,7 @@ def _check_listener_upstreams(config: Config) -> Iterator[Finding]:
 def _check_not_empty(config: Config) -> Iterator[Finding]:
     # Reloading a file that an editor has just truncated must not remove everything.
     if not config.listener and not config.route and not config.upstream:
-        yield Finding(
-            (), "the config defines no listener, route or upstream", "add a [listener.NAME]"
-        )
+        yield Finding((), "the config defines no listener, route or upstream", "add a [listener.NAME]")
 
 
 def _routing_warnings(config: Config) -> Iterator[str]:
@@ -274,9 +260,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
         for name, upstream in config.upstream.items()
         if upstream.health is not None and not upstream.health.active
     ]
-    yield from _warn_for_each(
-        unchecked, 'has neither path nor type = "tcp", so no health checks run'
-    )
+    yield from _warn_for_each(unchecked, 'has neither path nor type = "tcp", so no health checks run')
 
 
 def _acme_port_warnings(listeners: Mapping[str, Listener]) -> Iterator[str]:

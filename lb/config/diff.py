@@ -114,9 +114,7 @@ def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     for name in [*old, *(name for name in new if name not in old)]:
         if old.get(name) != new.get(name):
             kind, _, short_name = name.rpartition(":")
-            change = (
-                "removed" if name not in new else "added" if name not in old else "has new code"
-            )
+            change = "removed" if name not in new else "added" if name not in old else "has new code"
             yield CODE_KEY, f"{kind.replace('_', ' ') or 'plugin'} {short_name} {change}"
 
 

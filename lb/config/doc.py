@@ -77,9 +77,7 @@ def json_schema() -> dict[str, Any]:
             value_type = _field_value_type(field)
             if value_type is not None and "default" in definition["properties"][name]:
                 # pydantic emits plain seconds and bytes, but the file requires units.
-                definition["properties"][name]["default"] = value_type.serialize_optional(
-                    field.default
-                )
+                definition["properties"][name]["default"] = value_type.serialize_optional(field.default)
     schema["properties"]["include"] = {
         "description": INCLUDE_HELP,
         "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
@@ -194,16 +192,12 @@ def _field_value_type(field: FieldInfo) -> ValueType | None:
     """Find a scalar field's `ValueType`, in its metadata or inside a `... | None` union."""
     direct = [each for each in field.metadata if isinstance(each, ValueType)]
     for argument in get_args(field.annotation):
-        direct += [
-            each for each in getattr(argument, "__metadata__", ()) if isinstance(each, ValueType)
-        ]
+        direct += [each for each in getattr(argument, "__metadata__", ()) if isinstance(each, ValueType)]
     return direct[0] if direct and get_origin(field.annotation) not in {list, dict} else None
 
 
 def _value_types_in(annotation: Any) -> Iterator[ValueType]:
-    yield from (
-        each for each in getattr(annotation, "__metadata__", ()) if isinstance(each, ValueType)
-    )
+    yield from (each for each in getattr(annotation, "__metadata__", ()) if isinstance(each, ValueType))
     for argument in get_args(annotation):
         yield from _value_types_in(argument)
 

@@ -61,7 +61,4 @@ def _format_changed_by(backend: Mapping[str, Any]) -> str:
     by = backend["changed"]["by"]
     actor = by["token"] or by["member"] or "an unknown user"
     note = f": {by['note']}" if by["note"] else ""
-    return (
-        f" (changed by {actor} via {by['source']} at revision "
-        f"{backend['changed']['revision']}{note})"
-    )
+    return f" (changed by {actor} via {by['source']} at revision {backend['changed']['revision']}{note})"

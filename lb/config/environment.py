@@ -38,9 +38,7 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
             # Do not quote the text: it may be a secret that happens to contain "${".
             hint = 'write "$${" for a literal "${", or a variable such as "${PORT:-80}"'
             unset.append(
-                UnresolvedVariable(
-                    reference, '"${" is not followed by a valid variable name and "}"', hint
-                )
+                UnresolvedVariable(reference, '"${" is not followed by a valid variable name and "}"', hint)
             )
             return reference
         current = environ.get(name)
@@ -56,9 +54,7 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
         if current is not None and not _is_valid_utf8(current):
             unset.append(
                 UnresolvedVariable(
-                    reference,
-                    f"environment variable {name} is not valid UTF-8",
-                    "set it to a UTF-8 value",
+                    reference, f"environment variable {name} is not valid UTF-8", "set it to a UTF-8 value"
                 )
             )
             return reference

@@ -20,8 +20,7 @@ def find_config(given: str | None, environ: Mapping[str, str]) -> str:
         if os.path.exists(path):
             if _is_untrusted(path):
                 raise UsageError(
-                    f"{os.path.abspath(path)} is owned by another user and is in a world-writable"
-                    " directory",
+                    f"{os.path.abspath(path)} is owned by another user and is in a world-writable directory",
                     "if you trust this file, specify it with -c",
                 )
             return path

@@ -42,9 +42,7 @@ _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?
 _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik's rule syntax
 _RULE_PREFIXES = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
-_PLACEHOLDER = re.compile(
-    r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b"
-)
+_PLACEHOLDER = re.compile(r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b")
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
 _LOOSE_RATE = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
 _RATE_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -124,9 +122,7 @@ class PathPattern(ValueType):
             raise value_error(f"{quote_value(text)} is not a path", hint)
         if not text.startswith("~"):
             if "*" in text and not text.startswith("="):
-                raise value_error(
-                    f'"*" is not a wildcard in {quote_value(text)}', _suggest_pattern(text)
-                )
+                raise value_error(f'"*" is not a wildcard in {quote_value(text)}', _suggest_pattern(text))
             UrlPath().parse(text.removeprefix("="))
             try:
                 normalise_pattern(text)
@@ -169,8 +165,7 @@ class Location(ValueType):
         if placeholder is not None:
             raise value_error(
                 f"placeholders such as {placeholder[0]} are not supported in location",
-                'use the redirect plugin: { use = "redirect", to = "https://{host}{path}?{query}"'
-                " }",
+                'use the redirect plugin: { use = "redirect", to = "https://{host}{path}?{query}" }',
             )
         return text
 
@@ -309,9 +304,7 @@ class Statuses(ValueType):
             if found is None or not 100 <= int(found[1]) <= int(found[2] or found[1]) <= 599:
                 guess = re.sub(r"\b([1-5])xx\b", r"\g<1>00-\g<1>99", text.lower())
                 hint = suggest(guess) if guess != text else 'for example "200-399"'
-                raise value_error(
-                    f"{quote_value(part.strip())} is not a status code or range", hint
-                )
+                raise value_error(f"{quote_value(part.strip())} is not a status code or range", hint)
         return text.replace(" ", "")
 
 
@@ -423,7 +416,6 @@ class RequestKey(ValueType):
             )
         if not TOKEN.fullmatch(name):
             raise value_error(
-                f"{quote_value(name)} is not a valid {source} name",
-                f'for example "{source}:session"',
+                f"{quote_value(name)} is not a valid {source} name", f'for example "{source}:session"'
             )
         return f"header:{name.lower()}" if source == "header" else text

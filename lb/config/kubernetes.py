@@ -42,9 +42,7 @@ class Kubernetes(Section):
         "https://10.0.0.1:6443",
     )
     ca: File = setting(
-        f"{ACCOUNT_DIR}/ca.crt",
-        "CA certificates (PEM file) for verifying the API server.",
-        "cluster-ca.crt",
+        f"{ACCOUNT_DIR}/ca.crt", "CA certificates (PEM file) for verifying the API server.", "cluster-ca.crt"
     )
     token_file: File = setting(
         f"{ACCOUNT_DIR}/token",

@@ -79,18 +79,14 @@ def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
     return {AUTH_PLUGINS[use.use] for use in uses if use.use in AUTH_PLUGINS}
 
 
-def _find_bypasses(
-    config: Config, router: Router, route: Route, path: str
-) -> Iterator[tuple[str, str]]:
+def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> Iterator[tuple[str, str]]:
     """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
     headers = {name.lower(): [value] for name, value in route.header.items()}
     method = route.method[0] if route.method else "GET"
     for name, listener in config.listener.items():
         if route.listener and name not in route.listener:
             continue
-        required = _auth_kinds(route.plugins) - _auth_kinds(
-            [*config.plugins.use, *listener.plugins]
-        )
+        required = _auth_kinds(route.plugins) - _auth_kinds([*config.plugins.use, *listener.plugins])
         for host in route.host or [""]:
             probe_host = host.lower().replace("*", "any")
             match = router.route(

@@ -30,10 +30,7 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     catch_alls = {
         name: route
         for name, route in routes.items()
-        if route.host
-        and set(route.paths()) <= {None, "/"}
-        and not route.method
-        and not route.header
+        if route.host and set(route.paths()) <= {None, "/"} and not route.method and not route.header
     }
     for name, route in routes.items():
         if route.host or set(route.paths()) & {None, "/"}:
@@ -58,9 +55,7 @@ def _shadowed_by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
         for path in route.path:
             for prefix in _covering_prefixes(path):
                 candidates = prefixes.get(("".join(route.host[:1]), prefix), ())
-                if winner := next(
-                    (other for other, each in candidates if _shadows(each, route)), ""
-                ):
+                if winner := next((other for other, each in candidates if _shadows(each, route)), ""):
                     yield (
                         f'route.{name}: "{path}" never matches, because the prefix "{prefix}" of'
                         f" route.{winner} takes precedence over regular expressions;"

@@ -83,9 +83,7 @@ def load(
     rollout = _apply_rollout(files, stored)
     config = _with_data_dir(validate_config(files, directory), data_dir)
     secrets = read_secrets(config, files.tree)
-    findings, cert_warnings = check_certificates(
-        secrets.config, files.tree, retry_s, at_start=at_start
-    )
+    findings, cert_warnings = check_certificates(secrets.config, files.tree, retry_s, at_start=at_start)
     pages = read_error_pages(secrets.config, rolled_out=rollout is not None)
     substituted = files.rollout_variables if rollout else None
     plugins = validate_plugins(pages.config, files.tree, substituted)
@@ -122,9 +120,7 @@ def load(
         *plugins.files,
         *find_referenced_files(files.tree, directory),
     )
-    served = with_private_paths(
-        plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout)
-    )
+    served = with_private_paths(plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout))
     names = (*files.names, *pages.files, *plugins.files)
     return LoadedConfig(served, names, digest, all_warnings, rollout)
 
@@ -143,9 +139,7 @@ def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
         directory = os.path.dirname(output)
         if directory and not os.path.isdir(directory):
-            yield (
-                f"{key}.output: directory {directory} does not exist, so the log cannot be written"
-            )
+            yield (f"{key}.output: directory {directory} does not exist, so the log cannot be written")
 
 
 def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:

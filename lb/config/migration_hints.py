@@ -150,10 +150,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "middlewares": "write plugins",
         "entryPoints": "write listener",
         "priority": "remove it: the most specific route wins, regardless of order",
-        "root": (
-            'write files and path = "/": the rest of the request path is looked up in that'
-            " directory"
-        ),
+        "root": ('write files and path = "/": the rest of the request path is looked up in that directory'),
         "alias": "write files",
         "file_server": "write files",
         "try_files": "write files, and fallback or upstream for files that do not exist",
@@ -164,12 +161,8 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "proxy_cache": "write cache = true",
         "proxy_cache_valid": 'write cache = { default_ttl = "1s" }',
         "proxy_cache_use_stale": 'write cache = { stale = "1m" }',
-        "proxy_cache_lock": (
-            "remove it: concurrent requests for one cache key always share one fetch"
-        ),
-        "proxy_cache_key": (
-            "the cache key is fixed: host, path, query and the headers listed in Vary"
-        ),
+        "proxy_cache_lock": ("remove it: concurrent requests for one cache key always share one fetch"),
+        "proxy_cache_key": ("the cache key is fixed: host, path, query and the headers listed in Vary"),
         "proxy_read_timeout": 'set it in the upstream: timeouts = { response_header = "60s" }',
         "websocket": "remove it: WebSockets are proxied by default",
         **_PLUGIN_HINTS,
@@ -218,8 +211,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "proxy_next_upstream": "write retries = { statuses = [502, 503] }",
         "resolver": "set resolver in [node]; it applies to all upstreams",
         "header_up": (
-            'write plugins = [{ use = "headers", ... }] in the route, or host_header to set the'
-            " Host header"
+            'write plugins = [{ use = "headers", ... }] in the route, or host_header to set the Host header'
         ),
         "passHostHeader": 'write host_header = "preserve", or "backend"',
         "send_proxy": 'write proxy_protocol = "v1", or "v2"',

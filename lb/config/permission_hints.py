@@ -33,8 +33,7 @@ def _format_fix_commands(absolute: list[Path], real: list[Path], denied: list[Pa
         argv = ["install", "-D", "-m", "640", "-g", _group_for(user), "-t", "/etc/lb/certs"]
         copied = shlex.join([*argv, *map(str, absolute)])
         return (
-            f"{first} is a home directory: copy the files with `{copied}`, then use the copies in"
-            " the config"
+            f"{first} is a home directory: copy the files with `{copied}`, then use the copies in the config"
         )
     found = os.stat(first)
     if found.st_uid == user:
@@ -49,8 +48,7 @@ def _format_fix_commands(absolute: list[Path], real: list[Path], denied: list[Pa
     text = f"`{groupadd}chgrp {flags}{group} {paths} && chmod {flags}g+rX {paths}`"
     if user in DYNAMIC_UIDS:
         return (
-            f"{text}, then add SupplementaryGroups={group} with `systemctl edit lb` and restart"
-            " the service"
+            f"{text}, then add SupplementaryGroups={group} with `systemctl edit lb` and restart the service"
         )
     if shared:
         return f"{text}, then run `usermod -aG {group} {_user_name(user)}` and restart lb"

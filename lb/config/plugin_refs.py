@@ -53,8 +53,7 @@ class PluginEntry(SectionWithInternals):
 
     use: NameStr = setting(
         ...,
-        "Name of the plugin: a bundled plugin, one from plugins.dirs, or one listed in"
-        " plugins.enable.",
+        "Name of the plugin: a bundled plugin, one from plugins.dirs, or one listed in plugins.enable.",
         "rate_limit",
     )
     on_error: Annotated[str, Choice(("closed", "open"))] = setting(
@@ -102,9 +101,7 @@ class Plugins(SectionWithInternals):
         [{"use": "request_id"}],
     )
     code: dict[str, dict[str, str]] = internal_field({}, "*code")
-    public_only: list[str] = internal_field(
-        [], "*public_only"
-    )  # A rollout's `PublicFile` settings.
+    public_only: list[str] = internal_field([], "*public_only")  # A rollout's `PublicFile` settings.
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Add code digests to a dump for diffing, so that a change of only code is reported."""

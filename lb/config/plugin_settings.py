@@ -91,9 +91,7 @@ def build_settings_section(cls: type[Plugin[Any]]) -> type[Section]:
     return _section_from_dataclass(cls.Config, f"plugin {cls.name}")
 
 
-def check_settings(
-    cls: type[Plugin[Any]], raw: Mapping[str, Any]
-) -> dict[str, Any] | list[ErrorDetails]:
+def check_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, Any] | list[ErrorDetails]:
     """
     Return a plugin's settings as plain values with defaults, or a list of validation errors.
 
@@ -113,9 +111,7 @@ def check_settings(
         ) from None
 
 
-def _validate_settings(
-    cls: type[Plugin[Any]], raw: Mapping[str, Any]
-) -> dict[str, Any] | list[ErrorDetails]:
+def _validate_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, Any] | list[ErrorDetails]:
     section = build_settings_section(cls)
     try:
         parsed = section.model_validate(dict(raw))
@@ -170,10 +166,7 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
         type_ = _map_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
         description = str(each.metadata.get("about", ""))
         if each.default_factory is not dataclasses.MISSING:
-            fields[each.name] = (
-                type_,
-                Field(default_factory=each.default_factory, description=description),
-            )
+            fields[each.name] = (type_, Field(default_factory=each.default_factory, description=description))
         elif each.default is not dataclasses.MISSING:
             fields[each.name] = (type_, Field(default=each.default, description=description))
         else:

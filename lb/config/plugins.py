@@ -27,41 +27,20 @@ from lb.balance import POLICIES
 from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
-from lb.config.plugin_refs import (
-    INTERNAL_PREFIX,
-    PluginEntry,
-    iter_plugin_entries,
-    paths_overlap,
-    strings_at,
-)
-from lb.config.plugin_settings import (
-    build_settings_section,
-    check_settings,
-    marked_paths,
-    secret_paths,
-)
+from lb.config.plugin_refs import INTERNAL_PREFIX, PluginEntry, iter_plugin_entries, paths_overlap, strings_at
+from lb.config.plugin_settings import build_settings_section, check_settings, marked_paths, secret_paths
 from lb.config.schema import Config
 from lb.config.secrets import redact_text
 from lb.config.toml_positions import Path as Place
 from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value, redact_password
 from lb.errors import error_reason
 from lb.plugin import Plugin
-from lb.plugin.loader import (
-    SOURCE_BYTES_MAX,
-    PluginError,
-    dry_run_plugin,
-    load_plugin_class,
-    source_digest,
-)
+from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, dry_run_plugin, load_plugin_class, source_digest
 from lb.renames import PLUGIN_SETTINGS, rename_message
 from lb.support.safe_open import read_public_file, read_regular_file
 
 FILES_MAX: Final = 1000  # in all directories together
-PUBLIC_SETTING_TYPES: Final = (
-    "served",
-    "header_name",
-    "url_path",
-)  # setting types that clients can see
+PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see
 ENTRY_POINT_GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent
 _BUNDLED_DIRS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
@@ -175,9 +154,7 @@ def validate_plugins(
         if entry is None:
             if not known.may_be_in_broken_file(use.use):
                 findings.append(
-                    _unknown_name_finding(
-                        (*key_path, "use"), use.use, known.names("plugin"), "plugin"
-                    )
+                    _unknown_name_finding((*key_path, "use"), use.use, known.names("plugin"), "plugin")
                 )
             continue
         code[use.use] = entry
@@ -213,16 +190,10 @@ def _validate_entry(
     warnings: list[str],
 ) -> PluginEntry | list[Finding]:
     """Return an entry with complete settings, or its errors. Adds to `problems`, `warnings`."""
-    reserved = [
-        key for key in _raw_table_at(tree, key_path) if str(key).startswith(INTERNAL_PREFIX)
-    ]
+    reserved = [key for key in _raw_table_at(tree, key_path) if str(key).startswith(INTERNAL_PREFIX)]
     if reserved:
         return [
-            Finding(
-                (*key_path, reserved[0]),
-                f"{quote_value(reserved[0])} is not a valid key",
-                at_key=True,
-            )
+            Finding((*key_path, reserved[0]), f"{quote_value(reserved[0])} is not a valid key", at_key=True)
         ]
     try:
         cls = load_plugin_class(entry, use.use)
@@ -281,9 +252,7 @@ def _redact_secrets(message: str, cls: type[Plugin[Any]], use: PluginEntry) -> s
     return message
 
 
-def _convert_error(
-    key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails
-) -> Finding:
+def _convert_error(key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails) -> Finding:
     """Convert a pydantic error for a plugin setting, as `judge` does for other keys."""
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
@@ -301,9 +270,7 @@ def _convert_error(
             hint = did_you_mean(key, [*build_settings_section(cls).model_fields, "use", "on_error"])
             return Finding(path, f'unknown key "{key}" in plugin {cls.name}', hint, at_key=True)
         case "missing":
-            return Finding(
-                key_path, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True
-            )
+            return Finding(key_path, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True)
         case "model_type" | "dict_type" | "model_attributes_type":
             return Finding(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
         case _:
@@ -339,10 +306,7 @@ def _balancers_and_checks(config: Config) -> list[tuple[Place, str, str]]:
 
 
 def _embed_plugins(
-    config: Config,
-    checked: Mapping[Place, PluginEntry],
-    code: dict[str, dict[str, str]],
-    served: list[str],
+    config: Config, checked: Mapping[Place, PluginEntry], code: dict[str, dict[str, str]], served: list[str]
 ) -> Config:
     def uses(key_path: Place, before: list[PluginEntry]) -> list[PluginEntry]:
         return [checked[(*key_path, index)] for index in range(len(before))]
@@ -351,22 +315,14 @@ def _embed_plugins(
     return config.model_copy(
         update={
             "plugins": plugins.model_copy(
-                update={
-                    "code": code,
-                    "public_only": served,
-                    "use": uses(("plugins", "use"), plugins.use),
-                }
+                update={"code": code, "public_only": served, "use": uses(("plugins", "use"), plugins.use)}
             ),
             "listener": {
-                name: each.model_copy(
-                    update={"plugins": uses(("listener", name, "plugins"), each.plugins)}
-                )
+                name: each.model_copy(update={"plugins": uses(("listener", name, "plugins"), each.plugins)})
                 for name, each in config.listener.items()
             },
             "route": {
-                name: each.model_copy(
-                    update={"plugins": uses(("route", name, "plugins"), each.plugins)}
-                )
+                name: each.model_copy(update={"plugins": uses(("route", name, "plugins"), each.plugins)})
                 for name, each in config.route.items()
             },
         }
@@ -424,17 +380,13 @@ def read_plugin_file(file: str, *, bundled: bool = False) -> PluginFile:
             file, SOURCE_BYTES_MAX, None if bundled else partial(_check_ownership, file, "file")
         )
         if len(source) > SOURCE_BYTES_MAX:
-            raise PluginError(
-                f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file
-            )
+            raise PluginError(f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
         source.decode()
         tree = ast.parse(source, file)
     except OSError as error:
         raise PluginError(f"the plugin file cannot be read: {error.strerror}", file=file) from None
     except UnicodeDecodeError:
-        raise PluginError(
-            "the plugin file contains invalid UTF-8", "save it as UTF-8", file
-        ) from None
+        raise PluginError("the plugin file contains invalid UTF-8", "save it as UTF-8", file) from None
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 0
         detail = getattr(error, "msg", None) or str(error)
@@ -568,9 +520,7 @@ def _add_entry_points(names: list[str], known: PluginCatalogue) -> None:
             )
         elif ("plugin", name) in known.files:
             where = known.files["plugin", name].file
-            known.findings.append(
-                Finding(at, f"plugin {name} is defined twice", f"also defined in {where}")
-            )
+            known.findings.append(Finding(at, f"plugin {name} is defined twice", f"also defined in {where}"))
         else:
             known.entries[name] = installed[name]
 

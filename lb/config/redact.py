@@ -79,10 +79,7 @@ def _is_harmless(annotation: Any, path: Path, literal: str) -> bool:
 
 def _is_harmless_key(section: type[Section], path: Path, literal: str) -> bool:
     if not path:
-        return section in (
-            Backend,
-            PluginEntry,
-        )  # Their short forms are an address and a plugin name.
+        return section in (Backend, PluginEntry)  # Their short forms are an address and a plugin name.
     key = str(path[0])
     field = config_keys(section).get(key)
     if field is None:

@@ -36,9 +36,7 @@ def _page_lines() -> Iterator[str]:
     top = ""
     for key in list_keys():
         text = describe_key(key)
-        description = " ".join(
-            re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M)
-        )
+        description = " ".join(re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M))
         first, _, rest = key.partition(".")
         is_table = _TABLE.search(text) is not None
         if first != top:

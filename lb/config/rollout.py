@@ -23,14 +23,7 @@ from lb.config.toml_positions import ScanError, scan_positions
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-offered.toml"  # the candidate during the vote
-LOCAL_SECTIONS = (
-    "node",
-    "cluster",
-    "admin",
-    "kubernetes",
-    "log",
-    "access_log",
-)  # instance-local sections
+LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # instance-local sections
 DIGEST_LENGTH = 16
 HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 
@@ -57,16 +50,12 @@ class StoredRollout:
         """Parse a rollout file. Raises ValueError if it has no valid header."""
         head, _, text = content.decode().partition("\n")
         if not head.startswith(HEADER_PREFIX):
-            raise ValueError(
-                "the saved config does not start with the header that `lb rollout apply` adds"
-            )
+            raise ValueError("the saved config does not start with the header that `lb rollout apply` adds")
         header = json.loads(head.removeprefix(HEADER_PREFIX))
         try:
             return cls(int(header["rollout"]), str(header["name"]), text, str(header["instead_of"]))
         except (KeyError, TypeError) as error:
-            raise ValueError(
-                f"the header of the saved rollout config has no {error} field"
-            ) from None
+            raise ValueError(f"the header of the saved rollout config has no {error} field") from None
 
 
 @dataclass(frozen=True, slots=True)

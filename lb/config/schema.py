@@ -164,9 +164,7 @@ class Node(SectionWithInternals):
         " load balancers in front can stop sending traffic. The delay is skipped if nothing polls"
         " readiness.",
     )
-    drain_timeout: Seconds = setting(
-        30.0, "On shutdown, how long to wait for in-flight requests to finish."
-    )
+    drain_timeout: Seconds = setting(30.0, "On shutdown, how long to wait for in-flight requests to finish.")
     needs_backends: Bool = setting(
         False,
         "Fail readiness checks whenever this instance has no usable backend. If false, they fail"
@@ -199,8 +197,7 @@ class Log(Section):
         " config file.",
     )
     format: Annotated[str, Choice(("text", "json"))] = restart_setting(
-        "text",
-        'Log format: "text" for human-readable lines, or "json" for one JSON object per line.',
+        "text", 'Log format: "text" for human-readable lines, or "json" for one JSON object per line.'
     )
 
 
@@ -236,8 +233,7 @@ class ListenerLimits(Section):
 
     connections: Annotated[int, Integer(1, CONNECTIONS_MAX)] = setting(
         10_000,
-        "Maximum number of open client connections on this instance. The limit is divided among"
-        " the workers.",
+        "Maximum number of open client connections on this instance. The limit is divided among the workers.",
     )
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
         32 * 1024, "Maximum total size of a request's headers. Larger requests get a 431 response."
@@ -286,9 +282,9 @@ class Listener(SectionWithInternals):
 
     noun = "a listener"
 
-    address: Annotated[
-        list[Annotated[str, ListenAddress()]], AllowSingle(), Field(min_length=1)
-    ] = setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
+    address: Annotated[list[Annotated[str, ListenAddress()]], AllowSingle(), Field(min_length=1)] = setting(
+        ..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080"
+    )
     upstream: NameStr | None = setting(
         None, "Default upstream, which receives the requests that match no route.", "app"
     )
@@ -307,9 +303,7 @@ class Listener(SectionWithInternals):
         " sent to backends in the X-Client-Cert-Subject header.",
     )
     client_ca: File | None = setting(
-        None,
-        "CA certificates (PEM file) for verifying client certificates.",
-        "clients-ca.pem",
+        None, "CA certificates (PEM file) for verifying client certificates.", "clients-ca.pem"
     )
     ready_path: Annotated[str, UrlPath()] | None = setting(
         None,
@@ -330,12 +324,9 @@ class Listener(SectionWithInternals):
     )
     http2: Bool = setting(
         True,
-        "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c)"
-        " without TLS.",
+        "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c) without TLS.",
     )
-    limits: ListenerLimits = setting(
-        ListenerLimits(), "Limits on client connections and request sizes."
-    )
+    limits: ListenerLimits = setting(ListenerLimits(), "Limits on client connections and request sizes.")
     timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")
 
     plugins: OneOrMany[PluginEntry] = setting(
@@ -350,8 +341,7 @@ class Listener(SectionWithInternals):
     )
     replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
-        "Status codes for which a backend's response is also replaced with the page from"
-        " error_pages.",
+        "Status codes for which a backend's response is also replaced with the page from error_pages.",
         [502, 503],
     )
     pages: dict[str, dict[str, str]] = internal_field({}, "*pages")
@@ -445,9 +435,7 @@ class Respond(Section):
 
     noun = "a fixed response"
 
-    status: Annotated[int, Integer(200, 599)] = setting(
-        ..., "HTTP status code of the response.", 308
-    )
+    status: Annotated[int, Integer(200, 599)] = setting(..., "HTTP status code of the response.", 308)
     location: Annotated[str, Location()] | None = setting(
         None, "Redirect target, sent in the Location header.", "https://example.com/"
     )
@@ -458,13 +446,9 @@ class Respond(Section):
     @model_validator(mode="after")
     def _check_status(self) -> Respond:
         if self.status in REDIRECTS and self.location is None:
-            raise value_error(
-                f"a {self.status} response requires a location", 'add location = "https://..."'
-            )
+            raise value_error(f"a {self.status} response requires a location", 'add location = "https://..."')
         if self.status in BODILESS and self.body:
-            raise value_error(
-                f"a {self.status} response must not have a body", "remove body", at=("body",)
-            )
+            raise value_error(f"a {self.status} response must not have a body", "remove body", at=("body",))
         return self
 
 
@@ -509,9 +493,7 @@ class Route(Section):
         ["GET", "POST"],
     )
     header: dict[Annotated[str, HeaderName()], Annotated[str, HeaderMatchValue()]] = setting(
-        {},
-        "Match only requests in which these headers have exactly these values.",
-        {"x-canary": "1"},
+        {}, "Match only requests in which these headers have exactly these values.", {"x-canary": "1"}
     )
     upstream: Target | None = setting(
         None,
@@ -534,24 +516,21 @@ class Route(Section):
     files: File | None = static_files.FILES
     fallback: Annotated[str, UrlPath()] | None = static_files.FALLBACK
     cache_control: Annotated[str, static_files.HeaderValue()] | None = static_files.CACHE_CONTROL
-    types: dict[
-        Annotated[str, static_files.FileExtension()], Annotated[str, static_files.ContentType()]
-    ] = static_files.TYPES
+    types: dict[Annotated[str, static_files.FileExtension()], Annotated[str, static_files.ContentType()]] = (
+        static_files.TYPES
+    )
     external_symlinks: Bool = static_files.EXTERNAL_SYMLINKS
     body_max: Bytes | None = setting(
         None,
-        "Maximum size of a request body. Larger requests get a 413 response. By default, there is"
-        " no limit.",
+        "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",
         "10MiB",
     )
     timeout: Seconds = setting(
-        0.0,
-        'Timeout for the entire request and response, including retries. "0s" means no timeout.',
+        0.0, 'Timeout for the entire request and response, including retries. "0s" means no timeout.'
     )
     upgrade: OneOrMany[Annotated[str, UpgradeToken()]] = setting(
         ["websocket"],
-        "Protocols that a request may upgrade to. An Upgrade header for any other protocol is"
-        " removed.",
+        "Protocols that a request may upgrade to. An Upgrade header for any other protocol is removed.",
         ["websocket"],
     )
     cache: RouteCache | None = setting(
@@ -564,8 +543,7 @@ class Route(Section):
 
     plugins: OneOrMany[PluginEntry] = setting(
         [],
-        "Plugins that run, in this order, for requests on this route. They run after the"
-        " listener's plugins.",
+        "Plugins that run, in this order, for requests on this route. They run after the listener's plugins.",
         [{"use": "rate_limit", "rate": "100/s"}],
     )
 
@@ -581,9 +559,7 @@ class Route(Section):
         for name in value if isinstance(value, dict) else ():
             if str(name).lower() in seen:
                 raise value_error(
-                    f"{quote_value(name)} is listed twice",
-                    "header names are case-insensitive",
-                    at=(name,),
+                    f"{quote_value(name)} is listed twice", "header names are case-insensitive", at=(name,)
                 )
             seen.add(str(name).lower())
         return value
@@ -592,9 +568,7 @@ class Route(Section):
     def _check_destination(self) -> Route:
         if self.upstream is not None and self.respond is not None:
             raise value_error(
-                "a route must not have both upstream and respond",
-                "remove one of them",
-                at=("respond",),
+                "a route must not have both upstream and respond", "remove one of them", at=("respond",)
             )
         static_files.validate_static_files(self)
         if self.upstream is None and self.respond is None and self.files is None:
@@ -653,9 +627,7 @@ class Config(Section):
     node: Node = setting(
         Node(), "Settings of this instance, which are never shared with other cluster members."
     )
-    admin: Admin = setting(
-        Admin(), "The admin API, which serves the CLI, the dashboard and the metrics."
-    )
+    admin: Admin = setting(Admin(), "The admin API, which serves the CLI, the dashboard and the metrics.")
     log: Log = setting(Log(), "The daemon log, which records events and errors.")
     access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
     cluster: Cluster | None = restart_setting(
@@ -669,9 +641,7 @@ class Config(Section):
     kubernetes: Kubernetes = setting(
         Kubernetes(), "Access to the Kubernetes API, for discovering kubernetes:// backends."
     )
-    plugins: Plugins = setting(
-        Plugins(), "Plugin sources, and the plugins that run for all requests."
-    )
+    plugins: Plugins = setting(Plugins(), "Plugin sources, and the plugins that run for all requests.")
     cache: Cache = setting(
         Cache(), "The HTTP response cache. Enable caching with the `cache` key of a route."
     )
@@ -681,9 +651,7 @@ class Config(Section):
         "Routes, which match requests and decide how to handle them. The most specific route wins,"
         " regardless of the order in the file.",
     )
-    upstream: dict[NameStr, Upstream] = setting(
-        {}, "Upstreams, which are named pools of backend servers."
-    )
+    upstream: dict[NameStr, Upstream] = setting({}, "Upstreams, which are named pools of backend servers.")
     upstream_defaults: Upstream | None = setting(
         None,
         "Default settings for all upstreams. It accepts every key of [upstream.NAME] except"

@@ -77,14 +77,10 @@ class _SecretReader:
         assert cluster is not None
         path: Path = ("cluster",)
         cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
-        return self._fill_from_file(
-            cluster, (*path, "store_password_file"), PlainSecret(), "password"
-        )
+        return self._fill_from_file(cluster, (*path, "store_password_file"), PlainSecret(), "password")
 
     def resolve_acme(self) -> Acme:
-        acme = self._fill_from_file(
-            self._config.acme, ("acme", "secret_file"), PlainSecret(), "secret"
-        )
+        acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), PlainSecret(), "secret")
         return self._fill_from_file(acme, ("acme", "eab_key_file"), PlainSecret(), "key")
 
     def resolve_admin(self) -> Any:
@@ -96,9 +92,7 @@ class _SecretReader:
             path: Path = ("admin", "tokens", *([index] if isinstance(raw, list) else []))
             resolved = self._resolve_token(token, path)
             if resolved.token and resolved.token in seen:
-                self._add_finding(
-                    path, f'"{token.name}" has the same token as "{seen[resolved.token]}"'
-                )
+                self._add_finding(path, f'"{token.name}" has the same token as "{seen[resolved.token]}"')
             seen[resolved.token] = token.name
             tokens.append(resolved)
         return admin.model_copy(update={"tokens": tokens})
@@ -107,16 +101,12 @@ class _SecretReader:
         if token.token_file is None:
             if not token.token:
                 hint = f'add token_file = "{token.name}.token"'
-                self._add_finding(
-                    path, f'token "{token.name}" has neither token nor token_file', hint
-                )
+                self._add_finding(path, f'token "{token.name}" has neither token nor token_file', hint)
             return token
         label = f"admin.tokens {token.name}"
         return self._fill_from_file(token, (*path, "token_file"), BearerToken(), "token", label)
 
-    def _fill_from_file(
-        self, section: S, path: Path, kind: ValueType, noun: str, label: str = ""
-    ) -> S:
+    def _fill_from_file(self, section: S, path: Path, kind: ValueType, noun: str, label: str = "") -> S:
         """Return `section` with KEY read from `KEY_file`, or unchanged if that is unset."""
         key = str(path[-1])
         name, target = getattr(section, key), key.removesuffix("_file")
@@ -124,9 +114,7 @@ class _SecretReader:
             return section
         if getattr(section, target):
             self._add_finding(
-                path,
-                f"the {noun} must be set either inline or in a file, not both",
-                "remove one of them",
+                path, f"the {noun} must be set either inline or in a file, not both", "remove one of them"
             )
             return section
         text = self._read_file(path, name, label or ".".join(map(str, path)))

@@ -70,9 +70,7 @@ class Secret(ValueType):
         """Return the redacted form of a value."""
         return REDACTED if value else ""
 
-    def __get_pydantic_core_schema__(
-        self, source: Any, handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         return core_schema.with_info_plain_validator_function(
             self._validate_with_context,
             serialization=core_schema.plain_serializer_function_ser_schema(
@@ -107,9 +105,7 @@ class Secret(ValueType):
     def require_str(self, value: object) -> str:
         """Require a string. The error does not quote the value, as a number may be the secret."""
         if not isinstance(value, str):
-            raise value_error(
-                "a secret must be a string", "write it in quotes" if is_number(value) else ""
-            )
+            raise value_error("a secret must be a string", "write it in quotes" if is_number(value) else "")
         return value
 
     def serialize(self, value: Any) -> Any:
@@ -121,8 +117,7 @@ class Secret(ValueType):
         text = reveal(self.require_str(value)).strip()
         if text == REDACTED:
             raise value_error(
-                f"{REDACTED} is the placeholder for a redacted secret",
-                "replace it with the real secret",
+                f"{REDACTED} is the placeholder for a redacted secret", "replace it with the real secret"
             )
         if not text.isprintable():
             raise value_error("a secret must not contain control characters")
@@ -181,8 +176,7 @@ class HeaderMatchValue(Secret):
         text = Text(allow_empty=True).parse(value)
         if text == REDACTED:
             raise value_error(
-                f"{REDACTED} is the placeholder for a redacted value",
-                "replace it with the real value",
+                f"{REDACTED} is the placeholder for a redacted value", "replace it with the real value"
             )
         return text
 

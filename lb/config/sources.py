@@ -91,14 +91,7 @@ class SourceFile:
             masked = masked[:start] + value + masked[end:]
         source_line, at = trim_source_line(masked, position.column)
         return Problem(
-            self.name,
-            position.line,
-            position.column,
-            message,
-            source_line,
-            position.width,
-            hint,
-            at,
+            self.name, position.line, position.column, message, source_line, position.width, hint, at
         )
 
     def line(self, number: int) -> str:
@@ -171,20 +164,14 @@ class ConfigFiles:
         """Read a file and what it includes into `tree`."""
         hint = 'create one with "lb init", or specify another file with -c'
         self._add_file(name, (), lambda message: Problem(name, 0, 0, message, hint=hint))
-        if (
-            self._candidate
-            and os.path.realpath(self._candidate.install_path) not in self._names_by_realpath
-        ):
+        if self._candidate and os.path.realpath(self._candidate.install_path) not in self._names_by_realpath:
             message = f'no "include" in {name} matches this file'
             self.problems.append(Problem(self._candidate.install_path, 0, 0, message))
 
     def apply_rollout(self, rollout: StoredRollout) -> None:
         """Replace everything except the instance-local sections with a rollout's content."""
         # A section under its old name is kept too, so that it is reported rather than dropped.
-        local = {
-            *LOCAL_SECTIONS,
-            *(old for old, new in CONFIG_KEYS.items() if new in LOCAL_SECTIONS),
-        }
+        local = {*LOCAL_SECTIONS, *(old for old, new in CONFIG_KEYS.items() if new in LOCAL_SECTIONS)}
         self.tree = {key: value for key, value in self.tree.items() if key in local}
         self._owners = {path: each for path, each in self._owners.items() if path[0] in local}
         self.add_to_digest(rollout.text.encode())
@@ -197,9 +184,7 @@ class ConfigFiles:
         if "include" in source.tree:
             position = source.positions.keys.get(("include",))
             message = "a rollout must be a single file and cannot use include"
-            self.problems.append(
-                source.make_problem(position, message, "copy the included files into it")
-            )
+            self.problems.append(source.make_problem(position, message, "copy the included files into it"))
         self.rollout_digest = shared_digest(source.tree)
         self._merge_source(source)
 
@@ -208,13 +193,7 @@ class ConfigFiles:
         self._digest.update(b"%d:" % len(content) + content)
 
     def make_problem(
-        self,
-        path: Path,
-        message: str,
-        hint: str = "",
-        *,
-        at_key: bool = False,
-        quoted: bool = False,
+        self, path: Path, message: str, hint: str = "", *, at_key: bool = False, quoted: bool = False
     ) -> Problem:
         """Create an error about a value or its key; see `SourceFile.make_problem`."""
         source, position = self._find_position(path, at_key)
@@ -248,9 +227,7 @@ class ConfigFiles:
         source = self._source_of(path)
         positions = source.positions
         path = _to_source_path(path, positions)
-        first, second = (
-            (positions.keys, positions.values) if at_key else (positions.values, positions.keys)
-        )
+        first, second = (positions.keys, positions.values) if at_key else (positions.values, positions.keys)
         for length in range(len(path), 0, -1):
             position = first.get(path[:length]) or second.get(path[:length])
             if position is not None:
@@ -293,13 +270,9 @@ class ConfigFiles:
 
     def _read_source(self, name: str, on_error: ProblemFactory) -> SourceFile | None:
         draft = self._candidate
-        is_candidate = draft is not None and os.path.realpath(name) == os.path.realpath(
-            draft.install_path
-        )
+        is_candidate = draft is not None and os.path.realpath(name) == os.path.realpath(draft.install_path)
         try:
-            content = read_regular_file(
-                draft.file if draft and is_candidate else name, self._bytes_left
-            )
+            content = read_regular_file(draft.file if draft and is_candidate else name, self._bytes_left)
         except OSError as error:
             self.problems.append(on_error(describe_read_error(error)))
             return None
@@ -342,9 +315,7 @@ class ConfigFiles:
                     if unset:
                         self.unresolved.add(path)
                     for each in unset:
-                        position = _narrow_position(
-                            source, source.positions.values.get(path), each.reference
-                        )
+                        position = _narrow_position(source, source.positions.values.get(path), each.reference)
                         self.problems.append(source.make_problem(position, each.message, each.hint))
                     return text
                 case _:
@@ -362,13 +333,9 @@ class ConfigFiles:
             else:
                 position = source.positions.values.get(path)
                 message = f"{quote_value(pattern)} is not a file name or glob pattern"
-                self.problems.append(
-                    source.make_problem(position, message, 'for example "conf.d/*.toml"')
-                )
+                self.problems.append(source.make_problem(position, message, 'for example "conf.d/*.toml"'))
 
-    def _add_includes(
-        self, source: SourceFile, path: Path, pattern: str, ancestors: tuple[str, ...]
-    ) -> None:
+    def _add_includes(self, source: SourceFile, path: Path, pattern: str, ancestors: tuple[str, ...]) -> None:
         directory = os.path.dirname(source.name)
         names = [pattern]
         if glob.has_magic(pattern):
@@ -393,9 +360,7 @@ class ConfigFiles:
         hidden = name.startswith(".") and not last.startswith(".")
         if hidden or not fnmatchcase(name, last):
             return
-        directories = (
-            glob.glob(parent, root_dir=directory or ".") if glob.has_magic(parent) else [parent]
-        )
+        directories = glob.glob(parent, root_dir=directory or ".") if glob.has_magic(parent) else [parent]
         for each in directories:
             if os.path.realpath(os.path.join(directory, each)) == os.path.realpath(home):
                 yield os.path.join(each, name)
@@ -403,11 +368,7 @@ class ConfigFiles:
     def _merge_source(self, source: SourceFile) -> None:
         for key, value in source.tree.items():
             existing = self.tree.get(key)
-            if (
-                key in NAMED_TABLES
-                and isinstance(value, dict)
-                and isinstance(existing, dict | None)
-            ):
+            if key in NAMED_TABLES and isinstance(value, dict) and isinstance(existing, dict | None):
                 self._owners.setdefault((key,), source)
                 named = self.tree.setdefault(key, {})
                 for name, table in value.items():
@@ -521,14 +482,10 @@ def _duplicate_key_problem(source: SourceFile) -> Problem | None:
     label = f'"{path[-1]}"'
     if source.line(second.line).lstrip().startswith("["):
         label = f"[{'.'.join(map(str, path))}]"
-    return source.make_problem(
-        second, f"{label} is defined twice", f"first defined on line {first.line}"
-    )
+    return source.make_problem(second, f"{label} is defined twice", f"first defined on line {first.line}")
 
 
-def _narrow_position(
-    source: SourceFile, position: Position | None, substring: str
-) -> Position | None:
+def _narrow_position(source: SourceFile, position: Position | None, substring: str) -> Position | None:
     """Narrow a string's position to the substring `substring`, if that is on the same line."""
     if position is None:
         return None

@@ -38,9 +38,7 @@ CACHE_CONTROL: Final = setting(
 TYPES: Final = setting(
     {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
 )
-EXTERNAL_SYMLINKS: Final = setting(
-    False, "Follow symlinks that point outside the `files` directory.", True
-)
+EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +78,7 @@ class ContentType(HeaderValue):
         text = HeaderValue.parse(self, value)
         kind, slash, rest = text.partition("/")
         if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
-            raise value_error(
-                f"{quote_value(text)} is not a MIME type", suggest("application/octet-stream")
-            )
+            raise value_error(f"{quote_value(text)} is not a MIME type", suggest("application/octet-stream"))
         return text
 
 
@@ -121,9 +117,7 @@ def with_private_paths(config: Config, named: Iterable[str], *, rolled_out: bool
     Workers resolve these paths again whenever they open a file. The paths as resolved now are
     listed too, so that the files of this release stay private after a symlink swap.
     """
-    served = {
-        each.files: os.path.realpath(each.files) for each in config.route.values() if each.files
-    }
+    served = {each.files: os.path.realpath(each.files) for each in config.route.values() if each.files}
     if not served:
         return config
     data_dir = config.node.data_dir
@@ -138,11 +132,7 @@ def with_private_paths(config: Config, named: Iterable[str], *, rolled_out: bool
         for each in paths
         if each.startswith(real + "/")
     }
-    update = {
-        "private": sorted({*paths, *OUTPUTS}),
-        "public_files": rolled_out,
-        "served_directories": served,
-    }
+    update = {"private": sorted({*paths, *OUTPUTS}), "public_files": rolled_out, "served_directories": served}
     return config.model_copy(update={"node": config.node.model_copy(update=update)})
 
 
@@ -158,11 +148,7 @@ def unreadable_file_warnings(config: Config) -> Iterator[str]:
             continue
         try:
             with os.scandir(route.files) as entries:
-                names = [
-                    each.path
-                    for each in islice(entries, CHECKED_ENTRIES_MAX)
-                    if each.name[0] != "."
-                ]
+                names = [each.path for each in islice(entries, CHECKED_ENTRIES_MAX) if each.name[0] != "."]
             denied = next((each for each in names if not _can_read(each)), None)
             error: OSError | None = None if denied is None else PermissionError()
         except OSError as caught:

@@ -60,17 +60,14 @@ def parse_store_url(text: str) -> StoreLocation:
         )
     if found["kind"] not in DEFAULT_PORTS:
         raise value_error(
-            f"unknown store type {quote_value(found['kind'])}",
-            f"use one of {', '.join(DEFAULT_PORTS)}",
+            f"unknown store type {quote_value(found['kind'])}", f"use one of {', '.join(DEFAULT_PORTS)}"
         )
     kind = cast(StoreKind, found["kind"])
     servers = []
     for server in found["servers"].split(","):
         has_port = re.search(r":\d+$", server) is not None
         try:
-            address = parse_backend_address(
-                server if has_port else f"{server}:{DEFAULT_PORTS[kind]}"
-            )
+            address = parse_backend_address(server if has_port else f"{server}:{DEFAULT_PORTS[kind]}")
         except BadAddressError as error:
             raise value_error(
                 f"{quote_value(server)} is not a valid server address: {error}", example
@@ -100,9 +97,7 @@ class StoreTls(Section):
         "CA certificates (PEM file) for verifying the store. Defaults to the system's CAs.",
         "store-ca.pem",
     )
-    cert: File = setting(
-        "", "Client certificate (PEM file) to present if the store requests one.", "a.pem"
-    )
+    cert: File = setting("", "Client certificate (PEM file) to present if the store requests one.", "a.pem")
     key: File = setting("", "Private key of the client certificate (PEM file).", "a.key")
 
     @model_validator(mode="after")

@@ -122,9 +122,7 @@ class _Scanner:
                 if path in self._headers or path in self._lengths:
                     self.positions.duplicates.append((path, first, position))
                 self._headers.add(path)
-                self.positions.keys[path] = (
-                    position  # Prefer the table's own header to a subtable's.
-                )
+                self.positions.keys[path] = position  # Prefer the table's own header to a subtable's.
             if path in self._lengths:
                 path = (*path, self._lengths[path] - 1)
                 if last:

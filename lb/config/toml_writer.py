@@ -23,9 +23,7 @@ def format_value(item: Any) -> str:
         case str():
             return _format_string(item)
         case Mapping():
-            pairs = [
-                f"{format_key(k)} = {format_value(v)}" for k, v in item.items() if v is not None
-            ]
+            pairs = [f"{format_key(k)} = {format_value(v)}" for k, v in item.items() if v is not None]
             return f"{{ {', '.join(pairs)} }}" if pairs else "{}"
         case list() | tuple():
             return f"[{', '.join(map(format_value, item))}]"
@@ -47,11 +45,7 @@ def _document_lines(tree: Mapping[str, Any]) -> Iterator[str]:
             continue
         if item and all(isinstance(inner, Mapping) for inner in item.values()):
             for inner_name, inner in item.items():
-                yield from (
-                    "",
-                    f"[{format_key(name)}.{format_key(inner_name)}]",
-                    *_table_lines(inner),
-                )
+                yield from ("", f"[{format_key(name)}.{format_key(inner_name)}]", *_table_lines(inner))
         elif item:
             yield from ("", f"[{format_key(name)}]", *_table_lines(item))
 

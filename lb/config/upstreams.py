@@ -23,15 +23,7 @@ from lb.config.section import (
     require_cert_and_key,
     setting,
 )
-from lb.config.value_types import (
-    BackendAddress,
-    Choice,
-    FileName,
-    Integer,
-    Text,
-    quote_value,
-    value_error,
-)
+from lb.config.value_types import BackendAddress, Choice, FileName, Integer, Text, quote_value, value_error
 from lb.model import SNI_FROM_HOST
 
 WEIGHT_MAX = 1000
@@ -51,18 +43,14 @@ class Backend(Section):
         "10.0.0.5:80",
     )
     name: NameStr | None = setting(
-        None,
-        "Stable name for the backend, which identifies it even if its address changes.",
-        "app-1",
+        None, "Stable name for the backend, which identifies it even if its address changes.", "app-1"
     )
     weight: Annotated[int, Integer(0, WEIGHT_MAX)] = setting(
         1,
         "Share of the traffic, relative to the weights of the other backends. A backend with"
         " weight 0 receives no new requests.",
     )
-    backup: Bool = setting(
-        False, "Use this backend only if no primary (non-backup) backend is available."
-    )
+    backup: Bool = setting(False, "Use this backend only if no primary (non-backup) backend is available.")
 
     @property
     def key(self) -> str:
@@ -88,28 +76,20 @@ class Health(Section):
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
     )
-    interval: PositiveSeconds = setting(
-        5.0, "Time between health checks, with up to 20% of random jitter."
-    )
-    timeout: PositiveSeconds = setting(
-        2.0, "Timeout for one health check, including the time to connect."
-    )
+    interval: PositiveSeconds = setting(5.0, "Time between health checks, with up to 20% of random jitter.")
+    timeout: PositiveSeconds = setting(2.0, "Timeout for one health check, including the time to connect.")
     rise: Annotated[int, Integer(1, 100)] = setting(
         2, "Number of consecutive successful checks that mark a backend healthy."
     )
     fall: Annotated[int, Integer(1, 100)] = setting(
         3, "Number of consecutive failed checks that mark a backend unhealthy."
     )
-    expect: Annotated[str, Statuses()] = setting(
-        "200-399", "Status codes that count as a successful check."
-    )
+    expect: Annotated[str, Statuses()] = setting("200-399", "Status codes that count as a successful check.")
     port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
     tls: Bool = setting(
-        True,
-        "Use TLS for health checks of https:// backends. If false, they are checked over plain"
-        " HTTP.",
+        True, "Use TLS for health checks of https:// backends. If false, they are checked over plain HTTP."
     )
     host: String | None = setting(
         None,
@@ -154,9 +134,7 @@ class Outlier(Section):
         "Number of consecutive failed requests, counted per worker, that eject a backend. 0"
         " disables outlier detection.",
     )
-    within: PositiveSeconds = setting(
-        10.0, "Time window in which the consecutive failures must occur."
-    )
+    within: PositiveSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
     eject: PositiveSeconds = setting(
         10.0, "Base ejection time, multiplied by the number of consecutive ejections."
     )
@@ -223,9 +201,7 @@ class Keepalive(Section):
         128, "Maximum number of idle connections per backend in each worker."
     )
     idle: Seconds = setting(
-        4.0,
-        "How long an idle connection stays open. Set it lower than the backends' own keep-alive"
-        " timeout.",
+        4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
     )
 
 
@@ -262,9 +238,7 @@ class UpstreamLimits(Section):
     noun = "an upstream's limits"
 
     requests_per_backend: Annotated[int, Integer(0, 1_000_000)] = setting(
-        0,
-        "Maximum number of concurrent requests from this instance to each backend. 0 means no"
-        " limit.",
+        0, "Maximum number of concurrent requests from this instance to each backend. 0 means no limit."
     )
     queue: Annotated[int, Integer(0, 100_000)] = setting(
         100, "Maximum number of requests that can wait while all backends are at their limit."
@@ -302,8 +276,7 @@ class Buffer(Section):
     def _check_disk(self) -> Buffer:
         if self.disk and not (self.request or self.response):
             raise value_error(
-                "buffer.disk has no effect unless buffer.request or buffer.response enables "
-                "buffering",
+                "buffer.disk has no effect unless buffer.request or buffer.response enables buffering",
                 'add response = "256KiB"',
                 at=("disk",),
             )
@@ -343,15 +316,11 @@ class UpstreamTls(Section):
                 host = parse_backend_address(f"{self.server_name}:443").host
             except BadAddressError as error:
                 raise value_error(
-                    f"{quote_value(self.server_name)} is not a host",
-                    error.hint,
-                    at=("server_name",),
+                    f"{quote_value(self.server_name)} is not a host", error.hint, at=("server_name",)
                 ) from None
             assert host, "internal error: a validated address has no host"
         if self.ca and not self.verify:
-            raise value_error(
-                "ca has no effect when verify is false", "remove one of them", at=("ca",)
-            )
+            raise value_error("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self
 
 
@@ -360,11 +329,8 @@ class Upstream(Section):
 
     noun = "an upstream"
 
-    balance: Annotated[
-        str, ChoiceOrPlugin(tuple(POLICIES), aliases=(("weighted", "round_robin"),))
-    ] = setting(
-        "round_robin",
-        "Load balancing algorithm. All algorithms take backend weights into account.",
+    balance: Annotated[str, ChoiceOrPlugin(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
+        setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
     )
     hash_key: Annotated[str, RequestKey(("client_ip", "path"))] = setting(
         "client_ip",
@@ -383,13 +349,11 @@ class Upstream(Section):
     )
     outlier: Outlier = setting(
         Outlier(),
-        "Outlier detection (passive health checks), which temporarily ejects backends whose"
-        " requests fail.",
+        "Outlier detection (passive health checks), which temporarily ejects backends whose requests fail.",
     )
     slow_start: Seconds = setting(
         0.0,
-        'Time over which a new or recovered backend ramps up to its full weight. "0s" disables'
-        " slow start.",
+        'Time over which a new or recovered backend ramps up to its full weight. "0s" disables slow start.',
     )
     panic_threshold: Fraction = setting(
         0.3,
@@ -409,15 +373,11 @@ class Upstream(Section):
     buffer: Buffer = setting(
         Buffer(), "Request and response buffering, which stops slow clients from tying up backends."
     )
-    keepalive: Keepalive = setting(
-        Keepalive(), "The pool of idle keep-alive connections to backends."
-    )
+    keepalive: Keepalive = setting(Keepalive(), "The pool of idle keep-alive connections to backends.")
     drain: Drain = setting(
         Drain(), "Time limits for the in-flight requests of a backend that is drained or removed."
     )
-    tls: UpstreamTls = setting(
-        UpstreamTls(), "TLS settings for backends whose address starts with https://."
-    )
+    tls: UpstreamTls = setting(UpstreamTls(), "TLS settings for backends whose address starts with https://.")
     host_header: Annotated[str, BackendHost()] = setting(
         "preserve",
         'Host header to send to backends: "preserve" passes on the client\'s Host header,'

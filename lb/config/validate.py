@@ -61,9 +61,7 @@ def validate_config(files: ConfigFiles, directory: str) -> Config:
     return config
 
 
-def build_config_errors(
-    files: ConfigFiles, findings: list[Finding], omitted: int = 0
-) -> ConfigErrors:
+def build_config_errors(files: ConfigFiles, findings: list[Finding], omitted: int = 0) -> ConfigErrors:
     """Sort and deduplicate errors, and locate the first ones. `omitted` adds to the total."""
     found: dict[tuple[SortKey, str], Problem | Finding] = {
         (files.problem_sort_key(problem), problem.message): problem for problem in files.problems
@@ -123,11 +121,7 @@ def find_referenced_files(tree: Any, directory: str, path: Path = ()) -> Iterato
             continue
         if isinstance(value, dict | list):
             yield from find_referenced_files(value, directory, key_path)
-        elif (
-            isinstance(value, str)
-            and value
-            and (is_file_name(key_path) or is_plugin_file(key_path))
-        ):
+        elif isinstance(value, str) and value and (is_file_name(key_path) or is_plugin_file(key_path)):
             yield os.path.join(directory, value)
 
 
@@ -179,9 +173,7 @@ def _has_annotation(path: Path, predicate: Callable[[object], bool]) -> bool:
 
 
 @cache
-def _lookup_field(
-    section: type[Section], key: str
-) -> tuple[list[object], type[Section] | None, bool]:
+def _lookup_field(section: type[Section], key: str) -> tuple[list[object], type[Section] | None, bool]:
     """Return a key's type annotations, its nested section, and whether that is keyed by name."""
     field = section.model_fields.get(key)
     if field is None:
@@ -202,19 +194,14 @@ def _flatten_annotations(types: Iterable[Any]) -> Iterator[object]:
 def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
     """Convert pydantic errors. A default that conflicts with an upstream is reported there."""
     found = [(each["loc"], _convert_error(tree, each)) for each in errors]
-    default_errors = {
-        finding.message for location, finding in found if location[0] == "upstream_defaults"
-    }
+    default_errors = {finding.message for location, finding in found if location[0] == "upstream_defaults"}
     for location, finding in found:
         if finding.path[:1] != ("upstream_defaults",) or finding.message in default_errors:
             yield finding
         else:
             own, shared = _resolve_location(tree, location)[0], ".".join(map(str, finding.path))
             yield replace(
-                finding,
-                path=own,
-                hint=f"{finding.hint}; {shared} also applies to this upstream",
-                at_key=True,
+                finding, path=own, hint=f"{finding.hint}; {shared} also applies to this upstream", at_key=True
             )
 
 
@@ -296,9 +283,7 @@ def _resolve_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, A
     return path, tree
 
 
-def _resolve_source_location(
-    tree: dict[str, Any], location: Sequence[str | int]
-) -> tuple[Path, Any]:
+def _resolve_source_location(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
     """Resolve a location to where it was written, which may be `upstream_defaults`."""
     own = _resolve_location(tree, location)
     if location[:1] == ("upstream",) and "upstream_defaults" in tree:

@@ -36,10 +36,7 @@ DURATION_MAX = 366 * 24 * 3600.0
 SIZE_MAX = 1 << 50
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")
-VARIABLE_SCHEMA = {
-    "type": "string",
-    "pattern": r"\$\{",
-}  # `${VAR}` is allowed in place of any value.
+VARIABLE_SCHEMA = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` is allowed in place of any value.
 _DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
 _UNIT_SECONDS = {
     "d": Decimal(86400),
@@ -172,9 +169,7 @@ class ValueType:
             raise value_error(f"{quote_value(value)} is not a string", hint)
         return value
 
-    def __get_pydantic_core_schema__(
-        self, source: Any, handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         return core_schema.no_info_plain_validator_function(
             self.validate,
             serialization=core_schema.plain_serializer_function_ser_schema(
@@ -253,9 +248,7 @@ class FileName(Text):
 
     options: tuple[str, ...] = ()
 
-    def __get_pydantic_core_schema__(
-        self, source: Any, handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         schema = ValueType.__get_pydantic_core_schema__(self, source, handler)
         return core_schema.with_info_after_validator_function(self._resolve_path, schema)
 
@@ -456,10 +449,7 @@ class Size(ValueType):
         if not self.minimum <= exact <= self.maximum:
             raise value_error(
                 f"{quote_value(text)} is out of range",
-                (
-                    f"it must be between {self.serialize(self.minimum)} and "
-                    f"{self.serialize(self.maximum)}"
-                ),
+                (f"it must be between {self.serialize(self.minimum)} and {self.serialize(self.maximum)}"),
             )
         return int(exact)
 
@@ -522,9 +512,7 @@ class Percentage(ValueType):
             raise value_error(f"{quote_value(text)} is not a percentage", 'for example "20%"')
         fraction = Decimal(found[1]) / 100
         if fraction > 1:
-            raise value_error(
-                f"{quote_value(text)} is out of range", 'it must be between "0%" and "100%"'
-            )
+            raise value_error(f"{quote_value(text)} is out of range", 'it must be between "0%" and "100%"')
         return float(fraction)
 
     def serialize(self, value: float) -> str:
@@ -613,9 +601,7 @@ class DnsServer(ValueType):
 class AllowSingle:
     """An annotation for list types that accepts a single value as a list of one."""
 
-    def __get_pydantic_core_schema__(
-        self, source: Any, handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         return core_schema.no_info_before_validator_function(as_list, handler(source))
 
     def __get_pydantic_json_schema__(

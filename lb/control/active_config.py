@@ -90,9 +90,7 @@ class ActiveConfig:
         node = self.loaded.config.node
         if count in (0, node.worker_count()):
             return self
-        config = self.loaded.config.model_copy(
-            update={"node": node.model_copy(update={"workers": count})}
-        )
+        config = self.loaded.config.model_copy(update={"node": node.model_copy(update={"workers": count})})
         return replace(self, loaded=replace(self.loaded, config=config))
 
     @classmethod

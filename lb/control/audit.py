@@ -66,22 +66,14 @@ MEMBER_MESSAGES: Final = {
 def log_applied(entries: Sequence[AppliedEntry]) -> None:
     """Log each entry that changed the revision, except for entries replayed at startup."""
     fresh = [each for each in entries if not each.replayed]
-    by_author: dict[
-        Actor, list[AppliedEntry]
-    ] = {}  # Grouped by author: members may start concurrently.
+    by_author: dict[Actor, list[AppliedEntry]] = {}  # Grouped by author: members may start concurrently.
     for each in fresh:
         if each.command is not None and is_new_file_upstream(each):
             by_author.setdefault(each.command.by, []).append(each)
-    batches = [
-        each for each in by_author.values() if len(each) > BATCH_THRESHOLD
-    ]  # Possibly thousands.
+    batches = [each for each in by_author.values() if len(each) > BATCH_THRESHOLD]  # Possibly thousands.
     batched = {id(each) for batch in batches for each in batch}
-    lines = [
-        (format_audit_line(each), audit_fields(each)) for each in fresh if id(each) not in batched
-    ]
-    lines += [
-        (_format_batch_line(each), audit_fields(each[-1]) | {"upstream": ""}) for each in batches
-    ]
+    lines = [(format_audit_line(each), audit_fields(each)) for each in fresh if id(each) not in batched]
+    lines += [(_format_batch_line(each), audit_fields(each[-1]) | {"upstream": ""}) for each in batches]
     if lines:
         log.info(MultiLineMessage(lines))
 
@@ -89,11 +81,7 @@ def log_applied(entries: Sequence[AppliedEntry]) -> None:
 def is_new_file_upstream(applied: AppliedEntry) -> bool:
     """Return whether the entry created a new upstream from a config file."""
     reply = applied.reply
-    return (
-        isinstance(applied.command, ApplyFile)
-        and reply is not None
-        and reply.outcome is Outcome.CREATED
-    )
+    return isinstance(applied.command, ApplyFile) and reply is not None and reply.outcome is Outcome.CREATED
 
 
 def _format_batch_line(entries: Sequence[AppliedEntry]) -> str:
@@ -173,10 +161,7 @@ def _describe_rollout(command: Command, reply: Reply, registry: Registry) -> str
         return ""
     prefix = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
     if rollout.stage is RolloutStage.VOTING:
-        prefix += (
-            f", {len(rollout.votes) - len(rollout.pending_voters)} of "
-            f"{len(rollout.votes)} have voted"
-        )
+        prefix += f", {len(rollout.votes) - len(rollout.pending_voters)} of {len(rollout.votes)} have voted"
     elif rollout.why:
         prefix += f": {rollout.why}"
     return "; ".join([prefix, *_describe_changes(command, reply, registry)])
@@ -210,9 +195,7 @@ def _describe_command(command: Command, reply: Reply, registry: Registry) -> str
         case _:
             prefix = f"{command.upstream}: "
     parts = list(_describe_changes(command, reply, registry))
-    return prefix + (
-        summarize_changes(parts) if parts else "config file recorded, no backends changed"
-    )
+    return prefix + (summarize_changes(parts) if parts else "config file recorded, no backends changed")
 
 
 def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
@@ -223,11 +206,7 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
         shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in command.shares)
         yield f"traffic split of route {command.route} set to {shares or 'the config file values'}"
     if isinstance(command, BlockClient):
-        until = (
-            f"blocked until {_format_time(command.at + command.lasts)}"
-            if command.lasts
-            else "unblocked"
-        )
+        until = f"blocked until {_format_time(command.at + command.lasts)}" if command.lasts else "unblocked"
         yield f"client {command.client} is {until}"
     if isinstance(command, PurgeCache):
         yield f"cache purged: {purge_in_words(command)}"

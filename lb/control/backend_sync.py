@@ -125,9 +125,7 @@ class LastAppliedStore:
         with self._writing:
             self._write(
                 {
-                    name: AppliedRecord(
-                        self._upstreams.get(name, AppliedRecord()).said, backends, at
-                    )
+                    name: AppliedRecord(self._upstreams.get(name, AppliedRecord()).said, backends, at)
                     for name, backends in tried.items()
                 }
             )
@@ -147,9 +145,7 @@ class LastAppliedStore:
             return
         self._disk.replace(
             self._path,
-            encode_checksummed(
-                MEMORY_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}
-            ),
+            encode_checksummed(MEMORY_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}),
         )
         self._upstreams = upstreams
 
@@ -274,12 +270,7 @@ class FileSyncResult:
     def changed(self) -> list[dict[str, Any]]:
         """Return the applied changes, each as `{"upstream", "backend", "what", "fields"}`."""
         return [
-            {
-                "upstream": name,
-                "backend": change.key,
-                "what": change.what,
-                "fields": list(change.fields),
-            }
+            {"upstream": name, "backend": change.key, "what": change.what, "fields": list(change.fields)}
             for name, reply in self.replies.items()
             for change in reply.changes
         ]

@@ -41,16 +41,11 @@ from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_conte
 log = logging.getLogger(__name__)
 
 PART: Final = "control/certificates"
-CONTROLLER_ONLY: Final = {
-    "admin",
-    "cluster",
-}  # Certificates used only by these are not given to workers.
+CONTROLLER_ONLY: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
 POLL_S: Final = 1.0  # Polling interval, in seconds.
 GRACE_S: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
 EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warn this many seconds before a certificate expires,
-EXPIRY_WARN_FRACTION: Final = (
-    1 / 6
-)  # but only once less than this fraction of its lifetime remains.
+EXPIRY_WARN_FRACTION: Final = 1 / 6  # but only once less than this fraction of its lifetime remains.
 WARN_INTERVAL_S: Final = 86_400.0  # Interval between those warnings.
 RETRY_S: Final = 60.0  # Delay before unusable files are read again.
 
@@ -90,19 +85,14 @@ class CertificateStore:
     """
 
     def __init__(
-        self,
-        wall: Callable[[], float],
-        on_change: Callable[[], None],
-        grace_s: float = GRACE_S,
+        self, wall: Callable[[], float], on_change: Callable[[], None], grace_s: float = GRACE_S
     ) -> None:
         self._wall_clock = wall
         self._on_change = on_change
         self._grace_s = grace_s
         self._entries: dict[Key, _CertEntry] = {}
         self._prepared: dict[Key, _CertEntry] = {}
-        self._previous: dict[
-            Key, _CertEntry
-        ] = {}  # From the previous config, in case it is restored.
+        self._previous: dict[Key, _CertEntry] = {}  # From the previous config, in case it is restored.
         self._users: dict[Key, list[str]] = {}
         self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
         self.current = NO_CERTIFICATES
@@ -224,8 +214,7 @@ class CertificateStore:
         if isinstance(before.value, CertKeyPair) and _is_valid(before.value, now):
             if found.not_after <= now:
                 raise OutOfDateError(
-                    f"{key[0]} expired at {format_utc_minute(found.not_after)}",
-                    "renew the certificate",
+                    f"{key[0]} expired at {format_utc_minute(found.not_after)}", "renew the certificate"
                 )
             if found.not_before > now:
                 message = f"{key[0]} is not valid before {format_utc_minute(found.not_before)}"
@@ -236,9 +225,7 @@ class CertificateStore:
 
     def _warn_if_expiring(self, key: Key, entry: _CertEntry) -> None:
         now = self._wall_clock()
-        if now - entry.warned_at > WARN_INTERVAL_S and (
-            message := self._expiry_warning(key, entry)
-        ):
+        if now - entry.warned_at > WARN_INTERVAL_S and (message := self._expiry_warning(key, entry)):
             entry.warned_at = now
             log.warning("the certificate %s", message)
 
@@ -247,8 +234,7 @@ class CertificateStore:
         now, pair = self._wall_clock(), entry.value
         if isinstance(pair, CertKeyPair) and pair.not_before > now:
             return (
-                f"{key[0]} is not valid before "
-                f"{format_utc_minute(pair.not_before)}: check the system clock"
+                f"{key[0]} is not valid before {format_utc_minute(pair.not_before)}: check the system clock"
             )
         # Short-lived certificates are renewed in their last days, so scale the threshold.
         if not isinstance(pair, CertKeyPair) or pair.not_after - now >= min(
@@ -274,11 +260,7 @@ class CertificateStore:
             else:
                 bundles[key[0]] = value.digest
         self.current = Certificates(
-            pairs,
-            bundles,
-            parts,
-            self.account.thumbprint if self.account else "",
-            self._out_of_date_keys(),
+            pairs, bundles, parts, self.account.thumbprint if self.account else "", self._out_of_date_keys()
         )
 
     def _out_of_date_keys(self) -> frozenset[Key]:
@@ -350,9 +332,7 @@ class CertificateStore:
         context = self._contexts.get(cache_key)
         if context is None:
             context = self._contexts[cache_key] = client_context(
-                verify=tls.verify,
-                ca_certs=ca_pem,
-                pair=pair.pem if pair else b"",
+                verify=tls.verify, ca_certs=ca_pem, pair=pair.pem if pair else b""
             )
             if http2:
                 context.set_alpn_protocols([HTTP2])
@@ -406,9 +386,7 @@ def _describe_fallback(entry: _CertEntry) -> str:
     if entry.value is None:
         return "no previous version is available to use instead"
     until = (
-        f" until {format_utc_minute(entry.value.not_after)}"
-        if isinstance(entry.value, CertKeyPair)
-        else ""
+        f" until {format_utc_minute(entry.value.not_after)}" if isinstance(entry.value, CertKeyPair) else ""
     )
     return f"the previous version stays in use{until}"
 

@@ -112,9 +112,7 @@ class ChangeHistory:
             text = describe_entry(each)
             self.record(kind, text, by, undo=undo, touched=touched, at=at, revision=each.revision)
         if new_upstreams:
-            self.record(
-                "apply-file", f"{len(new_upstreams)} new upstreams added from a config file"
-            )
+            self.record("apply-file", f"{len(new_upstreams)} new upstreams added from a config file")
 
     def record(
         self,
@@ -156,20 +154,14 @@ class ChangeHistory:
             prefix = "restored the previous config" if undo else "reloaded"
             back = None if undo else ("POST", RELOAD_UNDO_PATH, None)
             self.record(
-                "reload",
-                f"{prefix}: {summarize_changes(changed)}",
-                by,
-                undo=back,
-                touched=[RELOAD_UNDO_PATH],
+                "reload", f"{prefix}: {summarize_changes(changed)}", by, undo=back, touched=[RELOAD_UNDO_PATH]
             )
 
     def record_rollout(self, rollout: Rollout, changed: Sequence[str]) -> None:
         """Record the changes that a rollout, or the end of one, made on this instance."""
         prefix = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
         text = f"{prefix}: {summarize_changes(changed)}"
-        self.record(
-            "rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id
-        )
+        self.record("rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 
     def latest_changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
         """
@@ -268,9 +260,7 @@ def diff_states(before: PolledState, now: PolledState) -> Iterator[tuple[str, st
 
 def is_too_frequent(command: Command | None) -> bool:
     """Return whether a command is too frequent to record, such as a tag purge for each sale."""
-    return isinstance(command, UNRECORDED) or (
-        isinstance(command, PurgeCache) and bool(command.tags)
-    )
+    return isinstance(command, UNRECORDED) or (isinstance(command, PurgeCache) and bool(command.tags))
 
 
 def undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:

@@ -110,12 +110,8 @@ class Controller:
         self._loop = asyncio.get_running_loop()
         self._finished: asyncio.Future[bool] = self._loop.create_future()
         self._welcome: asyncio.Future[tuple[Message, list[int]]] = self._loop.create_future()
-        self._channel = SupervisorLink(
-            fd, self._on_message, self._finish, self._pop_readiness_probed
-        )
-        self._supervisor = SupervisorClient(
-            self._channel, lambda: (self.config, self._cluster.registry)
-        )
+        self._channel = SupervisorLink(fd, self._on_message, self._finish, self._pop_readiness_probed)
+        self._supervisor = SupervisorClient(self._channel, lambda: (self.config, self._cluster.registry))
         working = self._loop.create_task(self._run())
         try:
             ends: set[asyncio.Future[Any]] = {working, self._finished}
@@ -183,10 +179,7 @@ class Controller:
             self._spawn(self._reloader.start())  # Traffic must not wait for cluster consensus.
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
-        own = [
-            config.admin.address,
-            *([config.admin.probe_address] if config.admin.probe_address else []),
-        ]
+        own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.listen] if config.cluster else []
         socks = await self._supervisor.bind_own([*own, *listen])
         held = {address for address, own in welcome["held"].items() if not own}
@@ -207,9 +200,7 @@ class Controller:
         self._restarting.start(lambda: self._changes.run(self))
         self._supervisor.notify_ready(in_doubt=self._cluster.halted is not None)
 
-    async def _join_cluster(
-        self, sock: socket.socket | None, admin: AdminServer, *, serving: bool
-    ) -> None:
+    async def _join_cluster(self, sock: socket.socket | None, admin: AdminServer, *, serving: bool) -> None:
         """Start serving peer requests and connect to the other members."""
         views = MemberApi(self)
 
@@ -224,10 +215,7 @@ class Controller:
         methods = {**self.cluster.rpc_handlers(), **views.methods(), "standing": standing}
         methods |= {"rollout": self.rollouts.wait_applied, "summary": admin.overview.summary}
         methods |= {"certificate": self._acme.on_peer_query}
-        methods |= {
-            "exchange": admin.requests.on_peer_query,
-            "clients": admin.clients.on_peer_query,
-        }
+        methods |= {"exchange": admin.requests.on_peer_query, "clients": admin.clients.on_peer_query}
         methods = {name: with_peer_fields(name, method) for name, method in methods.items()}
         await self._cluster.serve(sock, methods, own, serving=serving)
 
@@ -260,32 +248,23 @@ class Controller:
         self._changes = ChangeHistory(directory, self._cluster.registry, wall_time)
         await asyncio.to_thread(self._changes.load)
         self._closers.append(self._changes.close)
-        self._last_applied, self._address_cache = (
-            LastAppliedStore.open(directory),
-            AddressCache(directory),
-        )
+        self._last_applied, self._address_cache = (LastAppliedStore.open(directory), AddressCache(directory))
         if self._last_applied.warning:
             log.warning("%s", self._last_applied.warning)
 
     def _build_components(self, config: Config, saved: ConfigSnapshot | None) -> None:
         """Create the components and subscribe them to each other's changes."""
         probes = ProbeClient()
-        self._prober = Prober(
-            probes.probe, self._on_health_change, wall_time, random.Random(), self._loop
-        )
+        self._prober = Prober(probes.probe, self._on_health_change, wall_time, random.Random(), self._loop)
         self._dns, self._kubernetes = DnsClient(), KubernetesClient()
-        self._resolver = Resolver(
-            self._on_backends_change, self._dns, self._kubernetes.watch_service
-        )
+        self._resolver = Resolver(self._on_backends_change, self._dns, self._kubernetes.watch_service)
         self._overrides = BackendOverrides(self._on_health_change)
         self._ejections = OutlierEjector(
             self._snapshot_sources, self._on_health_change, time.monotonic, random.Random()
         )
         if saved is None:
             self._resolver.restore(self._address_cache.read())
-            self._changes.record(
-                "start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH]
-            )
+            self._changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
         else:
             self._ejections.restore(orjson.loads(saved.parts[OUTLIERS_PART]))
             self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
@@ -324,9 +303,7 @@ class Controller:
         )
         self._cluster.subscribe(self.rollouts.on_registry_change)
         others = self._cluster.monitor
-        self._isolation = IsolationDetector(
-            self, lambda: others.reports, self._publisher.schedule_publish
-        )
+        self._isolation = IsolationDetector(self, lambda: others.reports, self._publisher.schedule_publish)
         self._bind_api_methods()
         self._activate_config(self._active)
 
@@ -334,10 +311,7 @@ class Controller:
         """Expose the components' methods to the admin API, as declared by `Instance`."""
         self.check_status, self.force = self._prober.check_status, self._overrides.force
         self.abort_requests, self.query_workers = self._links.abort_requests, self._links.query_all
-        self.dns_problem, self.snapshot_at = (
-            self._resolver.lookup_problem,
-            self._publisher.snapshot_at,
-        )
+        self.dns_problem, self.snapshot_at = (self._resolver.lookup_problem, self._publisher.snapshot_at)
         self.routed_revision = self._publisher.routed_revision
         self.wait_routed = self._publisher.wait_routed
         self.read_counters, self.upgrade = self._supervisor.read_counters, self._supervisor.upgrade
@@ -376,9 +350,7 @@ class Controller:
     async def _close(self) -> None:
         """Shut down whatever was started, and release the data_dir lock last."""
         if self._started:
-            await (
-                self._cluster.transfer_leadership()
-            )  # First, since other members wait for a leader.
+            await self._cluster.transfer_leadership()  # First, since other members wait for a leader.
         await self._restarting.close()
         for task in tuple(self._tasks):
             task.cancel()
@@ -459,9 +431,7 @@ class Controller:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._loop.call_exception_handler(
-                {"message": "a background task failed", "exception": error}
-            )
+            self._loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
     # Workers
 
@@ -605,9 +575,7 @@ class Controller:
             return "stopping"
         if self._cluster.is_removed:
             return "removed from the cluster"
-        behind = [
-            each.slot for each in self._worker_statuses() if not each.up or each.snapshot == 0
-        ]
+        behind = [each.slot for each in self._worker_statuses() if not each.up or each.snapshot == 0]
         if behind or not self._worker_statuses():
             return f"waiting for workers to start serving: {', '.join(map(str, behind)) or 'none'}"
         if name := self._resolver.first_unresolved():
@@ -617,9 +585,7 @@ class Controller:
             return reason
         undecided = self._prober.count_pending()
         return (
-            f"waiting for initial health checks: {undecided} pending"
-            if undecided
-            else self._isolation.reason
+            f"waiting for initial health checks: {undecided} pending" if undecided else self._isolation.reason
         )
 
     def record_ready_probe(self) -> None:
@@ -627,13 +593,7 @@ class Controller:
         self._readiness_probed = True
 
     async def reload(
-        self,
-        by: Actor,
-        *,
-        dry_run: bool,
-        force: bool,
-        undo: bool = False,
-        after: Wait | None = None,
+        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, after: Wait | None = None
     ) -> Mapping[str, Any]:
         if undo:
             # Check first, or the error would be blamed on the file.
@@ -649,13 +609,9 @@ class Controller:
             failed = error.summary
             self._reloads["failed"] += 1
             self._error = error.message
-            self._changes.record(
-                "reload-failed", f"reload failed, config unchanged: {error.summary}", by
-            )
+            self._changes.record("reload-failed", f"reload failed, config unchanged: {error.summary}", by)
             log.warning(
-                "reload failed, config unchanged (requested by %s): %s",
-                format_requester(by),
-                error.summary,
+                "reload failed, config unchanged (requested by %s): %s", format_requester(by), error.summary
             )
             raise
         finally:  # The service manager waits for this before it starts another reload.

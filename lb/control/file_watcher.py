@@ -77,9 +77,7 @@ class FileWatcher:
         self._polled_stamp: Stamp | None = None  # The stamp at the last poll.
         self._retry_polls = 0  # 0 if no retry is scheduled.
         self.on_disk = SAME
-        self.rollout: AppliedRollout | None = (
-            None  # How the files last compared with the active rollout.
-        )
+        self.rollout: AppliedRollout | None = None  # How the files last compared with the active rollout.
 
     def track_config(self, loaded: LoadedConfig, undone: str = "") -> None:
         """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""

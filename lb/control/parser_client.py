@@ -94,11 +94,7 @@ class ParserClient:
             if not (at_start and self._unread):
                 assert process.stdin is not None, "internal error: the config parser has no pipe"
                 send_parse_request(
-                    process.stdin,
-                    self._path,
-                    offered=offered,
-                    at_start=at_start,
-                    known=self._last_digest,
+                    process.stdin, self._path, offered=offered, at_start=at_start, known=self._last_digest
                 )
                 self._unread += 1
             response = b""

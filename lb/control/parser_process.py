@@ -64,10 +64,7 @@ def fork_parser() -> ForkedParser:
             with open("/proc/self/comm", "w") as name:
                 name.write("lb-parser")
             null = os.open(os.devnull, os.O_RDWR)
-            for fd in {STDIN, STDOUT} - {
-                request_read,
-                response,
-            }:  # The pipes may have been given fd 0 or 1.
+            for fd in {STDIN, STDOUT} - {request_read, response}:  # The pipes may have been given fd 0 or 1.
                 os.dup2(null, fd)
             close_fds_except(STDIN, STDOUT, STDERR, request_read, response)
             with open(request_read, "rb") as requests, open(response, "wb") as to:
@@ -79,9 +76,7 @@ def fork_parser() -> ForkedParser:
             os._exit(status)
     os.close(request_read)
     os.close(response)
-    return ForkedParser(
-        pid, open(request_write, "wb", buffering=0), open(responses, "rb", buffering=0)
-    )
+    return ForkedParser(pid, open(request_write, "wb", buffering=0), open(responses, "rb", buffering=0))
 
 
 def send_parse_request(
@@ -120,10 +115,7 @@ def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
 
 def parse_in_fork(request: dict[str, Any]) -> bytes:
     """Parse a file in a fork. Return its JSON response, or its last output if it died."""
-    with (
-        open(create_memfd("answer"), "w+b") as response,
-        open(create_memfd("said"), "w+b") as output,
-    ):
+    with open(create_memfd("answer"), "w+b") as response, open(create_memfd("said"), "w+b") as output:
         parser, child = os.getpid(), os.fork()
         if child == 0:
             _die_with_parent(parser)
@@ -143,9 +135,7 @@ def describe_exit(status: int) -> str:
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
 
-def parse_to_dict(
-    path: str, offered: str = "", *, at_start: bool = False, known: str = ""
-) -> dict[str, Any]:
+def parse_to_dict(path: str, offered: str = "", *, at_start: bool = False, known: str = "") -> dict[str, Any]:
     """
     Return a `LoadedConfig`, or the config errors, as JSON data.
 
@@ -174,8 +164,7 @@ def _load(path: str, offered: str, *, at_start: bool) -> LoadedConfig:
         if any(is_rename_message(problem.message) for problem in errors.problems):
             raise _outdated_rollout_error(loaded.config.node.data_dir, errors) from None
         warning = (
-            f"the rolled-out config is invalid on this instance, so {path} is used instead: "
-            f"{errors.summary}"
+            f"the rolled-out config is invalid on this instance, so {path} is used instead: {errors.summary}"
         )
         return replace(loaded, warnings=(*loaded.warnings, warning))
 
@@ -244,9 +233,7 @@ def _parse_and_exit(request: dict[str, Any], response: int, output: int) -> NoRe
         gc.disable()  # The fork is short-lived, and collections took a sixth of its time.
         with suppress(OSError):  # A seccomp filter may deny this.
             _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-            limit = (
-                OUTPUT_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, OUTPUT_BYTES_MAX)
-            )
+            limit = OUTPUT_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, OUTPUT_BYTES_MAX)
             resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
         # stdin may be the pipe from which the parser reads its requests.
         os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)

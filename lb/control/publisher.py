@@ -183,11 +183,7 @@ class SnapshotPublisher:
         self._composer.build(self._sources(), self._number + 1)
 
     def attach(
-        self,
-        slot: int,
-        send: Callable[..., None],
-        held: Mapping[str, str] | None = None,
-        number: int = 0,
+        self, slot: int, send: Callable[..., None], held: Mapping[str, str] | None = None, number: int = 0
     ) -> None:
         """
         Attach a worker, and send it the parts that it lacks.

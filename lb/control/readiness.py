@@ -60,9 +60,7 @@ class IsolationDetector:
         """Update `can_reach` and `reason`. `now` is monotonic time, in seconds."""
         before, self.reason = self.reason, ""
         self.can_reach = has_usable_backend(self._instance)
-        able = sorted(
-            name for name, status in self._peer_statuses().items() if status.get("reaches")
-        )
+        able = sorted(name for name, status in self._peer_statuses().items() if status.get("reaches"))
         if self.can_reach or not (able or self._instance.config.node.needs_backends):
             self._since = None
         else:

@@ -288,17 +288,14 @@ class Reloader:
             outcome = await self._propose(by, force=force)
             outcome.warnings += await self._reset_splits(before.loaded.config, loaded, by)
             outcome.warnings += runtime_change_warnings(
-                before.loaded.config.upstream,
-                FileMembership.from_config(loaded.config),
-                deps.store.registry,
+                before.loaded.config.upstream, FileMembership.from_config(loaded.config), deps.store.registry
             )
             snapshot = deps.publisher.publish()
             timeout = max(APPLY_TIMEOUT_S, loop.time() - start)
             lagging = await deps.publisher.wait_acked(snapshot.number, timeout)
         for slot in sorted(lagging):
             log.error(
-                "worker %d did not load the new config (snapshot %d) within %.0f s: replacing "
-                "the worker",
+                "worker %d did not load the new config (snapshot %d) within %.0f s: replacing the worker",
                 *(slot, snapshot.number, timeout),
             )
             deps.supervisor.replace_worker(slot)
@@ -340,9 +337,7 @@ class Reloader:
     ) -> dict[str, Any]:
         """Return the response that a reload would give, as far as a dry run can tell."""
         commands = self._plan_proposals(loaded, by, force=force)
-        _, registry = dry_run_all(
-            self._deps.store.registry, await self._plan_evictions(loaded, commands)
-        )
+        _, registry = dry_run_all(self._deps.store.registry, await self._plan_evictions(loaded, commands))
         outcome, after = dry_run_all(registry, commands)
         live = _runtime_differences(
             loaded.config, after
@@ -472,10 +467,7 @@ def _log_outcome(outcome: FileSyncResult) -> None:
     for each in outcome.refused():
         about = {"upstream": each["upstream"]}
         log.warning(
-            "upstream %s: backend changes were not applied: %s",
-            each["upstream"],
-            each["detail"],
-            extra=about,
+            "upstream %s: backend changes were not applied: %s", each["upstream"], each["detail"], extra=about
         )
     for each in outcome.stale():
         log.warning(

@@ -19,13 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from lb.cluster.member import ClusterMember
-from lb.cluster.proposals import (
-    NoQuorum,
-    NotStored,
-    RefusedError,
-    UnknownOutcome,
-    raise_if_refused,
-)
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_digest
 from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
@@ -121,9 +115,7 @@ class RolloutManager:
 
     async def run(self) -> None:
         """Follow the registry, until cancelled."""
-        self._is_stored = (
-            await asyncio.to_thread(read_stored_rollout, str(self._data_dir)) is not None
-        )
+        self._is_stored = await asyncio.to_thread(read_stored_rollout, str(self._data_dir)) is not None
         try:
             while True:
                 self._wakeup.clear()
@@ -178,12 +170,7 @@ class RolloutManager:
         except AccordError as error:
             objection = error.summary[:REASON_LENGTH_MAX]
         vote = VoteOnRollout(
-            rollout=id_,
-            by=self._actor(),
-            at=self._wall_clock(),
-            no=objection,
-            digest=digest,
-            says=says,
+            rollout=id_, by=self._actor(), at=self._wall_clock(), no=objection, digest=digest, says=says
         )
         try:
             raise_if_refused(await self._cluster.propose(vote))
@@ -241,9 +228,7 @@ class RolloutManager:
         self._is_stored = False
         self._problem = None
         ended = [(each.ended.revision, each) for each in registry.rollouts if each.ended]
-        _, last = max(
-            (each for each in ended if each[1].since), default=(0, None), key=lambda each: each[0]
-        )
+        _, last = max((each for each in ended if each[1].since), default=(0, None), key=lambda each: each[0])
         if last is not None and last.stage is RolloutStage.REVERTED:
             try:
                 reply = await self._reloader.reload(self._actor())
@@ -272,9 +257,7 @@ class RolloutManager:
         path = self._data_dir / CANDIDATE_FILE
         async with self._file_lock:
             try:
-                await asyncio.to_thread(
-                    self._disk.write, path, StoredRollout(0, name, config).to_bytes()
-                )
+                await asyncio.to_thread(self._disk.write, path, StoredRollout(0, name, config).to_bytes())
                 loaded = await self._parser.parse(str(path))
             except OSError as error:
                 raise NotStored(f"cannot write {path}: {error.strerror}") from error
@@ -304,9 +287,7 @@ class RolloutManager:
             self._is_stored = True
         except (OSError, NotDurableError) as error:
             # The registry still has the rollout, so it is applied from there at the next start.
-            log.error(
-                "cannot save the rolled-out config in %s: %s", self._data_dir, error_reason(error)
-            )
+            log.error("cannot save the rolled-out config in %s: %s", self._data_dir, error_reason(error))
 
     # --- Operator requests --------------------------------------------------------------------
 
@@ -365,9 +346,7 @@ class RolloutManager:
 
     async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
         """Confirm a rollout, roll it back, or release it."""
-        command = EndRollout(
-            rollout=id_, how=how, by=by, at=self._wall_clock(), idempotency_key=key
-        )
+        command = EndRollout(rollout=id_, how=how, by=by, at=self._wall_clock(), idempotency_key=key)
         raise_if_refused(await self._cluster.propose(command))
         return self._get_rollout(id_)
 
@@ -386,8 +365,7 @@ class RolloutManager:
         params = {"revision": self._cluster.registry.revision, "seconds": seconds}
         timeout = seconds + PEER_TIMEOUT_S
         own, others = await asyncio.gather(
-            self.wait_applied(None, params),
-            self._cluster.call_all_members("rollout", params, timeout),
+            self.wait_applied(None, params), self._cluster.call_all_members("rollout", params, timeout)
         )
         return dict(sorted({self._cluster.name: own, **others}.items()))
 

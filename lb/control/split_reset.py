@@ -49,8 +49,7 @@ async def reset_superseded_splits(
             await store.propose(SetSplit(route=route, by=by, at=at))
         except AccordError as error:
             messages.append(
-                f"route {route} keeps its runtime split, which overrides the config file: "
-                f"{error.summary}"
+                f"route {route} keeps its runtime split, which overrides the config file: {error.summary}"
             )
         else:
             messages.append(

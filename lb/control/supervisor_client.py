@@ -27,9 +27,7 @@ UPGRADE_TIMEOUT_S = 100.0  # The supervisor's own timeout is shorter.
 class SupervisorClient:
     """Sends requests to the supervisor, and caches the state that it last reported."""
 
-    def __init__(
-        self, channel: SupervisorLink, get_state: Callable[[], tuple[Config, Registry]]
-    ) -> None:
+    def __init__(self, channel: SupervisorLink, get_state: Callable[[], tuple[Config, Registry]]) -> None:
         """`get_state` returns the state that determines metric labels. Threads also call it."""
         self._channel = channel
         self._get_state = get_state
@@ -129,9 +127,7 @@ class SupervisorClient:
         if gone:
             self._channel.send("forget", addresses=gone)
 
-    def send_settings(
-        self, workers: int, grace: float, drain: float, log: Mapping[str, str]
-    ) -> None:
+    def send_settings(self, workers: int, grace: float, drain: float, log: Mapping[str, str]) -> None:
         """Send the config settings that the supervisor uses."""
         self._channel.send("settings", workers=workers, grace=grace, drain=drain, log=dict(log))
 
@@ -170,9 +166,7 @@ class SupervisorClient:
         """Upgrade to the installed version. Return the new pid once it is serving."""
         message, _ = await self._request("upgrade", UPGRADE_TIMEOUT_S)
         if message["error"]:
-            raise OperatorError(
-                message["error"], "the instance keeps running unchanged; see its log"
-            )
+            raise OperatorError(message["error"], "the instance keeps running unchanged; see its log")
         return int(message["pid"])
 
     async def _request(self, kind: str, seconds: float, **fields: Any) -> tuple[Message, list[int]]:
@@ -186,9 +180,7 @@ class SupervisorClient:
             async with asyncio.timeout(seconds):
                 return await future
         except TimeoutError:
-            raise OperatorError(
-                "the supervisor process is not responding", "restart this instance"
-            ) from None
+            raise OperatorError("the supervisor process is not responding", "restart this instance") from None
         finally:
             self._pending.pop(request_id, None)
 

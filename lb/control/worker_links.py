@@ -30,10 +30,7 @@ class WorkerLinks:
     """
 
     def __init__(
-        self,
-        publisher: SnapshotPublisher,
-        ejections: OutlierEjector,
-        replace: Callable[[int], None],
+        self, publisher: SnapshotPublisher, ejections: OutlierEjector, replace: Callable[[int], None]
     ) -> None:
         self._publisher = publisher
         self._ejections = ejections

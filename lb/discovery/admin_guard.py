@@ -83,9 +83,7 @@ class AdminEndpoints:
 class AdminEndpointTracker:
     """Tracks all members' known admin endpoints. `current` is a new object after a change."""
 
-    def __init__(
-        self, get_inputs: Callable[[], tuple[Config, PeerStatuses, Mapping[int, Member]]]
-    ) -> None:
+    def __init__(self, get_inputs: Callable[[], tuple[Config, PeerStatuses, Mapping[int, Member]]]) -> None:
         self._get_inputs = get_inputs
         # Cache: the raw inputs, the addresses derived from them, and the resulting
         # `AdminEndpoints`.

@@ -36,9 +36,7 @@ RESOLV_CONF: Final = "/etc/resolv.conf"
 FILE_TTL_S: Final = 5.0  # TTL of results from the hosts file or getaddrinfo.
 SERVER_TIMEOUT_S: Final = 2.0  # Timeout per server, before the next one is queried.
 QUERY_TIMEOUT_S: Final = 5.0
-TCP_TIMEOUT_S: Final = (
-    1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
-)
+TCP_TIMEOUT_S: Final = 1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
 TARGETS_MAX: Final = 1_000  # Maximum targets of one SRV name.
 TARGET_QUERIES_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
 QUERIES_MAX: Final = 256  # Maximum concurrent queries per record type, over all names.
@@ -46,9 +44,7 @@ PRIORITIES_MAX: Final = 4  # SRV priorities that are tried in turn until one has
 GRACE_S: Final = 0.1  # If no response arrives for this long, a lookup returns a partial result.
 PARTIAL_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
 TTL_MAX: Final = 60.0  # Maximum seconds for which a response is reused.
-TTL_MARGIN_S: Final = (
-    0.5  # A response expires this much before its TTL, since timers may fire early.
-)
+TTL_MARGIN_S: Final = 0.5  # A response expires this much before its TTL, since timers may fire early.
 UNUSED_S: Final = 600.0  # A cached query that is unused for this long is dropped.
 IP_VERSIONS: Final = {"A": 4, "AAAA": 6}
 NXDOMAIN: Final = "the name does not exist (NXDOMAIN)"
@@ -199,9 +195,7 @@ class DnsClient:
                 return replace(found, ttl=min(ttl, found.ttl))
             failures.append(found)
         raise (
-            failures[0]
-            if failures
-            else NoSuchNameError(0, "the SRV record marks the service as unavailable")
+            failures[0] if failures else NoSuchNameError(0, "the SRV record marks the service as unavailable")
         )
 
     async def _resolve_targets(
@@ -220,13 +214,9 @@ class DnsClient:
             if known := additional.get(f"{host}.") or self._lookup_hosts_file(host):
                 hosts[host] = known
             else:
-                host_queries[host] = [
-                    self._get_query(resolver, host, kind, slots) for kind in rdtypes
-                ]
+                host_queries[host] = [self._get_query(resolver, host, kind, slots) for kind in rdtypes]
         queries = [query for each in host_queries.values() for query in each]
-        await _wait_for_queries(
-            queries, lambda: bool(hosts) or any(each.records for each in queries)
-        )
+        await _wait_for_queries(queries, lambda: bool(hosts) or any(each.records for each in queries))
         if not hosts and not any(each.records for each in queries):
             return _lookup_error(queries)
         hosts |= {host: _merge_addresses(each) for host, each in host_queries.items()}
@@ -252,9 +242,7 @@ class DnsClient:
         listed = self._load_hosts_file().get(host.rstrip("."))
         return DnsAnswer(tuple(listed), FILE_TTL_S) if listed else None
 
-    def _get_query(
-        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
-    ) -> _Query:
+    def _get_query(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots) -> _Query:
         """Return a query, starting it unless it is running or its last response is still valid."""
         now = _now()
         if now - self._swept_at > UNUSED_S:
@@ -267,16 +255,12 @@ class DnsClient:
             now - query.answered_at > min(_min_ttl(query.records), TTL_MAX) - TTL_MARGIN_S
         )
         if expired and not query.running:
-            query.task = asyncio.get_running_loop().create_task(
-                self._run_query(resolver, query, slots)
-            )
+            query.task = asyncio.get_running_loop().create_task(self._run_query(resolver, query, slots))
             self._running.add(query.task)
             query.task.add_done_callback(self._running.discard)
         return query
 
-    async def _run_query(
-        self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots
-    ) -> None:
+    async def _run_query(self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots) -> None:
         try:
             async with slots[query.rdtype], self._slots[query.rdtype]:
                 query.records = await self._fetch_records(resolver, query.name, query.rdtype)
@@ -287,9 +271,7 @@ class DnsClient:
         else:
             query.error, query.answered_at = None, _now()
 
-    async def _fetch_records(
-        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str
-    ) -> Any:
+    async def _fetch_records(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> Any:
         """
         Return all records of one type for a name.
 
@@ -309,9 +291,7 @@ class DnsClient:
         edns = resolver.edns  # A concurrent query may disable EDNS while this one is in flight.
         seconds = TCP_TIMEOUT_S if tcp else None
         try:
-            return await resolver.resolve(
-                name, kind, search=not self._servers, tcp=tcp, lifetime=seconds
-            )
+            return await resolver.resolve(name, kind, search=not self._servers, tcp=tcp, lifetime=seconds)
         except dns.resolver.NXDOMAIN:
             raise NoSuchNameError(0, NXDOMAIN) from None
         except dns.resolver.NoAnswer:
@@ -407,9 +387,7 @@ def _lookup_error(queries: Sequence[_Query]) -> LookupFailedError:
     """Return the error for queries without current records; NoSuchNameError only if certain."""
     # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
     errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
-    gone = {
-        each.name for each, error in errors if each.rdtype == "A" and error.strerror == NXDOMAIN
-    }
+    gone = {each.name for each, error in errors if each.rdtype == "A" and error.strerror == NXDOMAIN}
     for each, error in errors:
         if not isinstance(error, NoSuchNameError) and each.name not in gone:
             return LookupFailedError(0, error.strerror)
@@ -473,9 +451,7 @@ def _parse_nameserver(text: str) -> dns.nameserver.Nameserver:
 async def _system_lookup(host: str) -> DnsAnswer:
     loop = asyncio.get_running_loop()
     try:
-        answer = await loop.getaddrinfo(
-            host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
-        )
+        answer = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     except socket.gaierror as error:
         kind = NoSuchNameError if error.errno == socket.EAI_NONAME else LookupFailedError
         raise kind(0, error.strerror or str(error)) from None

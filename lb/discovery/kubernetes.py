@@ -31,9 +31,7 @@ from lb.support.safe_open import describe_read_error, read_regular_file
 LIST_TIMEOUT_S: Final = 5.0  # Total timeout of a list request.
 WATCH_TIMEOUT_S: Final = 60  # The server ends a watch after this time.
 READ_TIMEOUT_S: Final = WATCH_TIMEOUT_S + 5.0  # Client-side read timeout, in case it does not.
-UPDATE_INTERVAL_S: Final = (
-    0.1  # Minimum time between updates: a rollout changes many pods together.
-)
+UPDATE_INTERVAL_S: Final = 0.1  # Minimum time between updates: a rollout changes many pods together.
 LIST_INTERVAL_S: Final = 1.0  # Minimum time between list requests, however soon a watch ends.
 LIST_BYTES_MAX: Final = 16 << 20
 FILE_BYTES_MAX: Final = 1 << 20
@@ -62,9 +60,7 @@ class Service(NamedTuple):
         return cls(namespace, name, port)
 
 
-def ready_endpoints(
-    slices: Iterable[Slice], port: str, bad: list[str] | None = None
-) -> tuple[str, ...]:
+def ready_endpoints(slices: Iterable[Slice], port: str, bad: list[str] | None = None) -> tuple[str, ...]:
     """
     Return the endpoints (`ip:port`) of a service that should receive requests.
 
@@ -152,9 +148,7 @@ class KubernetesClient:
             async with self._new_session() as session:
                 slices, version = await self._list_slices(session, service)
                 if not slices:
-                    raise NoSuchNameError(
-                        0, f"namespace {service.namespace} has no service {service.name}"
-                    )
+                    raise NoSuchNameError(0, f"namespace {service.namespace} has no service {service.name}")
                 changed = asyncio.Event()
                 watch = self._watch_slices(session, service, version, slices, changed)
                 watching = asyncio.get_running_loop().create_task(watch)
@@ -200,10 +194,7 @@ class KubernetesClient:
     ) -> tuple[dict[str, Slice], str]:
         """Return a service's slices by name, and the resourceVersion at which to start a watch."""
         try:
-            async with (
-                asyncio.timeout(LIST_TIMEOUT_S),
-                session.get(**_request_args(service)) as response,
-            ):
+            async with asyncio.timeout(LIST_TIMEOUT_S), session.get(**_request_args(service)) as response:
                 body = await response.content.read(LIST_BYTES_MAX)
                 while chunk := await response.content.read(LIST_BYTES_MAX):
                     body += chunk

@@ -12,26 +12,12 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-from collections.abc import (
-    AsyncGenerator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from random import Random
 
 from lb.config.schema import Config
-from lb.discovery.dns import (
-    TTL_MAX,
-    DnsAnswer,
-    LookupFailedError,
-    NoSuchNameError,
-    bracket_ipv6,
-)
+from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError, bracket_ipv6
 from lb.errors import OperatorError
 from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, backend_addresses, needs_resolving
 from lb.model import HTTPS
@@ -60,9 +46,7 @@ def names_to_resolve(config: Config, registry: Registry) -> set[str]:
     """Return the backend addresses that need to be resolved."""
     found: set[str] = set()
     for name, upstream in config.upstream.items():
-        found.update(
-            filter(needs_resolving, backend_addresses(upstream, registry.upstreams.get(name)))
-        )
+        found.update(filter(needs_resolving, backend_addresses(upstream, registry.upstreams.get(name))))
     return found
 
 
@@ -301,9 +285,7 @@ class Resolver:
             log.warning("%s: discarding its last known addresses: %s", host, reason)
         elif self.errors.get(host) != reason:
             retained = (
-                "keeping its last known addresses"
-                if self._addresses.get(host)
-                else "it has no address"
+                "keeping its last known addresses" if self._addresses.get(host) else "it has no address"
             )
             log.warning("%s cannot be resolved: %s; %s", host, reason, retained)
         self.errors[host] = reason
@@ -345,9 +327,7 @@ def _is_watched(host: str) -> bool:
     return host.startswith(KUBERNETES)
 
 
-def _normalize_addresses(
-    host: str, answer: Iterable[str]
-) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _normalize_addresses(host: str, answer: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """
     Normalise and sort addresses, so that equivalent results compare equal.
 
@@ -361,8 +341,6 @@ def _normalize_addresses(
     return written[:ADDRESSES_MAX], written[ADDRESSES_MAX:]
 
 
-def _split_ip_port(
-    text: str, *, has_port: bool
-) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
+def _split_ip_port(text: str, *, has_port: bool) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
     host, colon, port = text.rpartition(":") if has_port else (text, "", "")
     return unmap_ipv4(ipaddress.ip_address(host.strip("[]"))), colon + port

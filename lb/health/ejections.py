@@ -61,9 +61,7 @@ class OutlierEjector:
         self._now = now
         self._rng = rng
         self._upstreams: dict[str, Ejections] = {}
-        self._last_health: dict[
-            tuple[str, str], Health
-        ] = {}  # Last health status of ejected endpoints.
+        self._last_health: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
         # Cache for `_cached_pool`.
         self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
         self._warned_at: dict[tuple[str, str], float] = {}  # When "not ejected" was last logged.
@@ -126,14 +124,8 @@ class OutlierEjector:
         for name in tuple(self._upstreams):
             configured = sources.config.upstream.get(name)
             rule = configured and outlier_settings(configured)
-            present = (
-                set(ejection_pool(name, sources))
-                if rule and rule.errors and rule.ejected_max
-                else ()
-            )
-            changed |= self._upstreams[name].retain(
-                present and present | self._omitted_by_dns(name, sources)
-            )
+            present = set(ejection_pool(name, sources)) if rule and rule.errors and rule.ejected_max else ()
+            changed |= self._upstreams[name].retain(present and present | self._omitted_by_dns(name, sources))
             if not present:
                 del self._upstreams[name]
                 self._pools.pop(name, None)
@@ -151,16 +143,12 @@ class OutlierEjector:
         for name, ejections in self.ejections.items():
             # The earlier health status is unknown. Assume healthy, so that only an observed
             # transition ends an ejection.
-            self._last_health.update(
-                dict.fromkeys(((name, each) for each in ejections), Health.HEALTHY)
-            )
+            self._last_health.update(dict.fromkeys(((name, each) for each in ejections), Health.HEALTHY))
 
     def _omitted_by_dns(self, upstream: str, sources: SnapshotInputs) -> set[str]:
         """Return ejected endpoints that DNS may list again: many servers return only a subset."""
         by_name = {
-            endpoint_id(
-                "", backend_hostname(row.address)
-            )  # The ID suffix of all endpoints of this name.
+            endpoint_id("", backend_hostname(row.address))  # The ID suffix of all endpoints of this name.
             for row in _active_backends(upstream, sources)
             if needs_resolving(row.address) and not row.address.startswith(KUBERNETES)
         }
@@ -217,9 +205,7 @@ def ejection_pool(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
 
 
 def _active_backends(upstream: str, sources: SnapshotInputs) -> Iterator[BackendRow]:
-    rows = backend_rows(
-        upstream, sources.config.upstream[upstream], sources.registry.upstreams.get(upstream)
-    )
+    rows = backend_rows(upstream, sources.config.upstream[upstream], sources.registry.upstreams.get(upstream))
     return (row for row in rows if row.state == State.ACTIVE and row.weight)
 
 

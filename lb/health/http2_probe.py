@@ -50,9 +50,7 @@ class ProbeResponse:
             if event.reason:
                 raise ProbeError(f"invalid HTTP/2 response: {event.reason}")
             if event.error_code and not self.status:
-                raise ProbeError(
-                    f"the backend refused the request: {error_code_label(event.error_code)}"
-                )
+                raise ProbeError(f"the backend refused the request: {error_code_label(event.error_code)}")
             return True
         return False
 

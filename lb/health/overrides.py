@@ -71,9 +71,7 @@ class BackendOverrides:
             if name in verdicts:
                 verdicts[name] = {**verdicts[name], **dict.fromkeys(up, Health.HEALTHY)}
             if name in ejections:
-                left = {
-                    each: ejection for each, ejection in ejections[name].items() if each not in up
-                }
+                left = {each: ejection for each, ejection in ejections[name].items() if each not in up}
                 ejections[name] = left
         return replace(sources, health=verdicts, ejections=ejections, forced=self.forced)
 

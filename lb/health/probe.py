@@ -30,13 +30,7 @@ from lb.health import http2_probe
 from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
 from lb.model import HTTPS, endpoint_id, sni_from_host
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
-from lb.plugin.loader import (
-    PLUGIN_FAILURES,
-    PluginError,
-    find_extensions,
-    format_error,
-    load_module,
-)
+from lb.plugin.loader import PLUGIN_FAILURES, PluginError, find_extensions, format_error, load_module
 from lb.support.linux import is_local_exhaustion
 
 BODY_BYTES_MAX = 64 * 1024  # How much of a response body is searched for `body`.
@@ -56,9 +50,7 @@ BAD_HOST_STATUSES = frozenset({400, 403, 404, 421})  # Typical responses to an u
 
 # Hints, keyed by OpenSSL verification error code (certificates) or reason string (handshakes).
 _CERTIFICATE_HINTS = {
-    **dict.fromkeys(
-        (18, 19, 20, 21), "; set the upstream's tls.ca to the CA that signed the certificate"
-    ),
+    **dict.fromkeys((18, 19, 20, 21), "; set the upstream's tls.ca to the CA that signed the certificate"),
     **dict.fromkeys((62, 64), "; set the upstream's tls.server_name to a name in the certificate"),
 }
 _NO_TLS_HINT = "; if that port uses plain HTTP, remove https:// or set health.tls = false"
@@ -156,9 +148,7 @@ class ProbeClient:
                 error.add_note(UNCONNECTED)
             raise
 
-    async def _probe_catching_errors(
-        self, target: ProbeTarget, progress: _ProbeProgress
-    ) -> ProbeResult:
+    async def _probe_catching_errors(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
         inconclusive = False
         try:
             return await self._probe_by_type(target, progress)
@@ -272,9 +262,7 @@ async def _check_http_response(
             else:
                 reason += _host_hint(target, status)
             return ProbeResult(False, reason[:REASON_MAX])
-        if check.body is not None and not await _body_matches(
-            response, re.escape(check.body.encode())
-        ):
+        if check.body is not None and not await _body_matches(response, re.escape(check.body.encode())):
             return ProbeResult(
                 False, f"status {status}, but the body does not contain {check.body!r}"[:REASON_MAX]
             )
@@ -305,11 +293,7 @@ def _describe_redirect(response: aiohttp.ClientResponse) -> str:
 
 def _host_hint(target: ProbeTarget, status: int) -> str:
     host = target.check.host or target.host
-    if (
-        status == 421
-        and target.tls is not None
-        and sni_from_host(host.encode()) != target.server_name
-    ):
+    if status == 421 and target.tls is not None and sni_from_host(host.encode()) != target.server_name:
         names = f"the TLS server name was {target.server_name}, but the Host header was {host}"
         return f'; {names}: set the upstream\'s tls.server_name = "host" to make them match'
     if status not in BAD_HOST_STATUSES or target.check.host:
@@ -442,9 +426,7 @@ def _format_connect_error(error: Exception) -> str:
         return message + _CERTIFICATE_HINTS.get(error.verify_code, "")
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)
-        return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_HINTS.get(
-            reason, ""
-        )
+        return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_HINTS.get(reason, "")
     if not isinstance(error, OSError) or error.errno is None:
         return str(error)
     if error.errno == errno.ENOENT:

@@ -41,10 +41,7 @@ class StallAwareTimeout:
         return self
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         timer, self._timer = self._timer, None
         assert timer is not None, "internal error: the time limit was never started"

@@ -139,10 +139,7 @@ class ProbeTargets:
 
 
 def _upstream_targets(
-    name: str,
-    sources: SnapshotInputs,
-    entry: UpstreamEntry | None,
-    context: Context | None,
+    name: str, sources: SnapshotInputs, entry: UpstreamEntry | None, context: Context | None
 ) -> Collection[ProbeTarget]:
     """Return the subjects of one upstream."""
     found: dict[str, ProbeTarget] = {}
@@ -173,17 +170,7 @@ def _upstream_targets(
                     expected = sni_from_host((check.host or host_header).encode())
                 expected = expected or endpoint_server_name(address, host)
             target = ProbeTarget(
-                name,
-                address,
-                host_header,
-                check,
-                tls,
-                expected,
-                proxy_header,
-                code,
-                host,
-                http2,
-                in_service,
+                name, address, host_header, check, tls, expected, proxy_header, code, host, http2, in_service
             )
             if in_service or target.endpoint not in found:
                 found[target.endpoint] = target
@@ -317,9 +304,7 @@ class Prober:
             health = HealthState.from_dict(before["checkup"], check.rise, check.fall)
             watch = _ProbeState(target, health, self._address_lock(target), before["last"])
         else:
-            watch = _ProbeState(
-                target, HealthState(check.rise, check.fall), self._address_lock(target)
-            )
+            watch = _ProbeState(target, HealthState(check.rise, check.fall), self._address_lock(target))
             watch.health.was_healthy = before is not None and before["checkup"].get("proven", False)
         self._start_probing(key, watch)
 
@@ -339,9 +324,7 @@ class Prober:
     def _start_probing(self, key: Key, watch: _ProbeState) -> None:
         """Start probing: immediately if the status is unknown, otherwise after a random delay."""
         self._states[key] = watch
-        self._spawn_task(
-            watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.decided else 0.0
-        )
+        self._spawn_task(watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.decided else 0.0)
 
     def _address_lock(self, target: ProbeTarget) -> asyncio.Lock:
         lock = self._locks.get(target.address)
@@ -367,8 +350,7 @@ class Prober:
         assert bug is not None, "internal error: a health check task ended early"
         target = watch.target
         error = InternalError(
-            f"the health checks of {target.upstream}/{target.endpoint} failed with an internal "
-            "error"
+            f"the health checks of {target.upstream}/{target.endpoint} failed with an internal error"
         )
         error.__cause__ = bug
         self._loop.call_exception_handler({"message": error.message, "exception": error})

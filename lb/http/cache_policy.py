@@ -60,15 +60,11 @@ _CREDENTIALS: Final = (
 )  # fmt: skip
 _roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
 # A translation table that applies `fold_name` to a whole header block and keeps its delimiters.
-_FOLD: Final = bytes(
-    byte if byte in b"\r\n:" else fold_name(bytes([byte]).lower())[0] for byte in range(256)
-)
+_FOLD: Final = bytes(byte if byte in b"\r\n:" else fold_name(bytes([byte]).lower())[0] for byte in range(256))
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
 
-_DIRECTIVE: Final = re.compile(
-    rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+)(?:=(\"(?:[^\"\\]|\\.)*\"?|[^\s,]*))?"
-)
+_DIRECTIVE: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+)(?:=(\"(?:[^\"\\]|\\.)*\"?|[^\s,]*))?")
 # A Structured Fields dictionary without inner lists (RFC 8941 3.2).
 _ITEM: Final = (
     rb'(?:-?\d{1,15}(?:\.\d{1,3})?|"(?:[ !#-\[\]-~]|\\["\\])*"|\?[01]'
@@ -92,9 +88,7 @@ _TAGS_LINE: Final = re.compile(
 _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 
 CACHEABLE_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
-DEFAULT_TTL_STATUSES: Final = frozenset(
-    {200, 301}
-)  # A route's default `lifetime` applies to these.
+DEFAULT_TTL_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
 
 
 class Freshness(NamedTuple):
@@ -157,9 +151,7 @@ def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | Non
     types = b"".join(accept).lower()
     if b"json" in types or b"turbo-stream" in types:
         keyed += accept
-    personal = any(
-        _header_roles(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n")
-    )
+    personal = any(_header_roles(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
     return CacheRequest(personal, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
 
 
@@ -254,9 +246,7 @@ def _compute_freshness(
     # s-maxage implies proxy-revalidate (RFC 9111 5.2.2.10), so only the backend's own directives
     # can then allow stale responses.
     default_stale = 0.0 if shared else defaults.stale
-    revalidate_s = max(
-        _parse_delta_seconds(directives.get("stale-while-revalidate", b"")), default_stale
-    )
+    revalidate_s = max(_parse_delta_seconds(directives.get("stale-while-revalidate", b"")), default_stale)
     return Freshness(
         lifetime,
         0.0,
@@ -272,16 +262,12 @@ def _parse_directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
     if targeted and _DICTIONARY.fullmatch(targeted) is not None:
         members = _MEMBER.findall(targeted)
         return {
-            name.decode(): b"" if value[:1] == b'"' else value
-            for name, value in members
-            if value != b"?0"
+            name.decode(): b"" if value[:1] == b'"' else value for name, value in members if value != b"?0"
         }, True
     directives: dict[str, bytes] = {}
     for value in header_values(lines, b"cache-control"):
         for name, argument in _DIRECTIVE.findall(value):
-            directives.setdefault(
-                name.decode().lower(), argument
-            )  # The first one wins (RFC 9111 4.2.1).
+            directives.setdefault(name.decode().lower(), argument)  # The first one wins (RFC 9111 4.2.1).
     return directives, False
 
 
@@ -395,9 +381,7 @@ def merge_304_headers(lines: bytes, newer: bytes) -> bytes:
         if line.partition(b":")[0].lower() not in _NOT_UPDATED_BY_304
     ]
     updated = {line.partition(b":")[0].lower() for line in fresh}
-    old = [
-        line for line in lines.split(b"\r\n")[1:] if line.partition(b":")[0].lower() not in updated
-    ]
+    old = [line for line in lines.split(b"\r\n")[1:] if line.partition(b":")[0].lower() not in updated]
     return b"".join(b"\r\n" + line for line in (*old, *fresh))
 
 

@@ -33,8 +33,7 @@ _RANGE: Final = re.compile(
 _RANGE_LINES: Final = re.compile(rb"\r\n(?:if-)?range:[^\r]*", re.IGNORECASE)
 # Headers that describe the content, which a 304 omits (RFC 9110 15.4.5).
 _CONTENT_LINES: Final = re.compile(
-    rb"\r\ncontent-(?:type|encoding|language|length|range|disposition|md5|digest):[^\r]*",
-    re.IGNORECASE,
+    rb"\r\ncontent-(?:type|encoding|language|length|range|disposition|md5|digest):[^\r]*", re.IGNORECASE
 )
 
 _MONTHS: Final = {
@@ -128,13 +127,7 @@ def request_conditions(fields: RequestFields) -> Conditions:
 
 
 def evaluate_conditions(
-    method: bytes,
-    conditions: Conditions,
-    *,
-    etag: bytes,
-    modified: bytes,
-    size: int,
-    deployed_at: int = 0,
+    method: bytes, conditions: Conditions, *, etag: bytes, modified: bytes, size: int, deployed_at: int = 0
 ) -> Selection:
     """
     Evaluate preconditions and Range in the order of RFC 9110 13.2.2.
@@ -199,23 +192,14 @@ def parse_http_date(value: bytes) -> int | None:
     for form in _DATES:
         found = form.fullmatch(value)
         if found is not None:
-            day, month, year, hour, minute, second = found.group(
-                "day", "month", "year", "h", "m", "s"
-            )
+            day, month, year, hour, minute, second = found.group("day", "month", "year", "h", "m", "s")
             return _to_unix_time(
-                int(year),
-                _MONTHS.get(month.lower(), 0),
-                int(day),
-                int(hour),
-                int(minute),
-                int(second),
+                int(year), _MONTHS.get(month.lower(), 0), int(day), int(hour), int(minute), int(second)
             )
     return None
 
 
-def _to_unix_time(
-    year: int, month: int, day: int, hour: int, minute: int, second: int
-) -> int | None:
+def _to_unix_time(year: int, month: int, day: int, hour: int, minute: int, second: int) -> int | None:
     if year < 100:
         year += 1900 if year >= 70 else 2000
     if not (month and 1 <= day <= 31 and hour < 24 and minute < 60 and second <= 60):
@@ -227,9 +211,7 @@ def _to_unix_time(
     return ((days * 24 + hour) * 60 + minute) * 60 + second
 
 
-def _check_preconditions(
-    conditions: Conditions, etag: bytes, modified: bytes, deployed_at: int
-) -> int:
+def _check_preconditions(conditions: Conditions, etag: bytes, modified: bytes, deployed_at: int) -> int:
     """Return 200 if the request should be served normally, otherwise 304 or 412."""
     if conditions.if_match is not None:
         if not _etag_matches(conditions.if_match, etag, strong=True):

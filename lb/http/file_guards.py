@@ -121,9 +121,7 @@ class FileGuards:
 
     def _file_urls(self, host: str, name: str, real: str) -> dict[str, str]:
         """Map the file's URL under each route that serves it to this directory's URL there."""
-        file_paths = [
-            root + each for root in self._roots for each in (name, real) if each[:1] != "/"
-        ]
+        file_paths = [root + each for root in self._roots for each in (name, real) if each[:1] != "/"]
         if real[:1] == "/":
             file_paths.append(real)
         urls: dict[str, str] = {}
@@ -132,9 +130,7 @@ class FileGuards:
                 continue
             prefix = mount_prefix(mount.path)
             above = [each[len(root) - 1 : -1] for each in self._roots if each.startswith(root)]
-            base_url = (
-                prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.path)
-            )
+            base_url = prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.path)
             for file_path in file_paths:
                 if file_path.startswith(root):
                     url = prefix + _percent_encode(file_path[len(root) - 1 :])
@@ -163,17 +159,13 @@ class FileGuards:
         found = self._router.find(self._listener, request.host, path, method, request.headers).route
         return None if found is None or found.name == self._route.name else found
 
-    def _overrides_guard(
-        self, guard: Route, request: FileRequest, method: str, base_url: str
-    ) -> bool:
+    def _overrides_guard(self, guard: Route, request: FileRequest, method: str, base_url: str) -> bool:
         """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
         if path_matches(guard.path, request.path):
             return self._find_other_route(request, request.path, method) is None
         return path_matches(guard.path, base_url + _ANY_NAME)
 
-    def _restricts_access(
-        self, other: Route, path: str, aliases: list[str], *, exact: bool
-    ) -> bool:
+    def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
         if other.path == path + "/" and path + HTML_SUFFIX in aliases:
             return False  # "/admin/" means the directory, and not admin.html.

@@ -42,13 +42,7 @@ _GENERATED: Final = frozenset(
 # Alternatives to X-Forwarded-Proto. Rack and Tornado prefer some of them to it, and gunicorn
 # rejects a request in which they disagree.
 _OTHER_PROTOS: Final = frozenset(
-    {
-        b"front-end-https",
-        b"x-forwarded-protocol",
-        b"x-forwarded-scheme",
-        b"x-forwarded-ssl",
-        b"x-scheme",
-    }
+    {b"front-end-https", b"x-forwarded-protocol", b"x-forwarded-scheme", b"x-forwarded-ssl", b"x-scheme"}
 )
 # CGI turns this into HTTP_PROXY, which some libraries use as their outbound proxy (httpoxy).
 _CGI_PROXY: Final = frozenset({b"proxy"})
@@ -124,9 +118,7 @@ IDENTITY_HEADERS: Final = frozenset(
 _FORWARDED_URL: Final = re.compile(
     rb"x-forwarded-(?:host|path|port|prefix|proto|scheme|server|ssl|uri|url|method)"
 )
-_FORWARDED_ADDRESSES: Final = re.compile(
-    rb"x-forwarded-for|remote-(?:addr|port)|x-remote-(?:addr|ip)"
-)
+_FORWARDED_ADDRESSES: Final = re.compile(rb"x-forwarded-for|remote-(?:addr|port)|x-remote-(?:addr|ip)")
 # Prefixes indexed by first letter, so that most names are compared with one prefix at most.
 _PREFIXES_BY_INITIAL: Final = {
     first: tuple(family for family in IDENTITY_PREFIXES if family[:1] == first)

@@ -138,9 +138,7 @@ class Headers:
         old, new = self._claim_name(name), self._claim_name(to)
         self._names |= new.bit
         spans = self._find_lines(old.lower)
-        self._replace_lines(
-            spans, [new.prefix + _line_value(self.forwarded[at:end]) for at, end in spans]
-        )
+        self._replace_lines(spans, [new.prefix + _line_value(self.forwarded[at:end]) for at, end in spans])
 
     def _find_lines(self, name: str) -> list[tuple[int, int]]:
         """
@@ -162,11 +160,7 @@ class Headers:
             end: i64 = forwarded.find(b"\r", at + 2)
             end = size if end < 0 else end
             colon = at + past_name
-            if (
-                colon < end
-                and forwarded[colon] == _COLON
-                and forwarded[at + 2 : colon].lower() == wanted
-            ):
+            if colon < end and forwarded[colon] == _COLON and forwarded[at + 2 : colon].lower() == wanted:
                 spans.append((int(at), int(end)))
             at = end
         return spans
@@ -241,9 +235,7 @@ class _HeaderName:
         """Return the header line for `value`. Raise ValueError if the value is invalid."""
         if not (value.isascii() and value.isprintable()) and _VALUE.fullmatch(value) is None:
             name = self.prefix[2:-2].decode()
-            raise ValueError(
-                f"the value of {name} contains a character that is not allowed in a header"
-            )
+            raise ValueError(f"the value of {name} contains a character that is not allowed in a header")
         # Strip only spaces and tabs. Other Latin-1 whitespace bytes occur inside UTF-8 characters.
         return self.prefix + value.strip(" \t").encode("latin-1")
 

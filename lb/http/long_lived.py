@@ -59,16 +59,13 @@ def is_event_stream(head: ResponseHead) -> bool:
 
 
 def _has_stream_type(values: list[bytes]) -> bool:
-    return any(
-        _STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header(values)
-    )
+    return any(_STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header(values))
 
 
 def is_streaming(request: RequestHead, head: ResponseHead) -> bool:
     """Whether a response body may be idle for long, as opposed to being a stalled download."""
     return is_event_stream(head) or (
-        head.fields.length < 0
-        and (is_watch_target(request.target) or _is_inference_request(request))
+        head.fields.length < 0 and (is_watch_target(request.target) or _is_inference_request(request))
     )
 
 

@@ -130,9 +130,7 @@ class ResponseHead:
 
     __slots__ = ("effective_status", "fields", "memo", "memo_key", "minor", "raw", "status", "text")
 
-    def __init__(
-        self, raw: bytes, minor: int, status: int, text: bytes, fields: ResponseFields
-    ) -> None:
+    def __init__(self, raw: bytes, minor: int, status: int, text: bytes, fields: ResponseFields) -> None:
         self.raw = raw
         self.minor = minor
         self.status = status
@@ -188,11 +186,7 @@ class ResponseFields:
         fields.forwarded, fields.plain, fields.has_date = self.forwarded, self.plain, self.has_date
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
         fields.persistent, fields.keep_alive = self.persistent, self.keep_alive
-        fields.grpc_status, fields.trailer, fields.upgrade = (
-            self.grpc_status,
-            self.trailer,
-            self.upgrade,
-        )
+        fields.grpc_status, fields.trailer, fields.upgrade = (self.grpc_status, self.trailer, self.upgrade)
         return fields
 
 

@@ -74,8 +74,7 @@ def _normalise_cached(path: str) -> str:
         if ("\\" in terminated or ";" in terminated) and _HIDDEN_DOTS.search(terminated):
             raise ClientError(
                 400,
-                "the path contains a disguised dot segment (a form of . or .. that a backend "
-                "could resolve)",
+                "the path contains a disguised dot segment (a form of . or .. that a backend could resolve)",
             )
         if "/./" in terminated or "/../" in terminated:
             path = _remove_dot_segments(path)

@@ -40,9 +40,7 @@ HeaderLookup = Callable[[str], Sequence[str]]
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
 )
-AMBIGUOUS_ENCODING: Final = (
-    "the path matches a different route if its punctuation is percent-decoded"
-)
+AMBIGUOUS_ENCODING: Final = "the path matches a different route if its punctuation is percent-decoded"
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 SECRET_LENGTH_MIN = 16  # A shorter header value is guessable, so it is not treated as a secret.
 HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
@@ -75,8 +73,7 @@ class Match:
         Whether both matches are equivalent. Routes compare by name: each path has its own copy.
         """
         one, two = (
-            (each.kind, each.upstream, each.allow, each.route and each.route.name)
-            for each in (self, other)
+            (each.kind, each.upstream, each.allow, each.route and each.route.name) for each in (self, other)
         )
         return one == two
 
@@ -133,9 +130,7 @@ class Router:
             for listener in listeners
         }
 
-    def route(
-        self, listener: str, host: str, path: str, method: str, headers: HeaderLookup
-    ) -> Match:
+    def route(self, listener: str, host: str, path: str, method: str, headers: HeaderLookup) -> Match:
         """
         Route a request, and reject it if a backend could read it as belonging to another route.
 
@@ -191,15 +186,11 @@ class Router:
                     raise ClientError(400, AMBIGUOUS_PATH)
                 match, path = found, stripped
         plain = normalise_aggressively(path)
-        if plain != path and not match.is_equivalent(
-            self.find(listener, host, plain, method, headers)
-        ):
+        if plain != path and not match.is_equivalent(self.find(listener, host, plain, method, headers)):
             raise ClientError(400, AMBIGUOUS_PATH)
         return path
 
-    def find(
-        self, listener: str, host: str, path: str, method: str, headers: HeaderLookup
-    ) -> Match:
+    def find(self, listener: str, host: str, path: str, method: str, headers: HeaderLookup) -> Match:
         """Return the match of exactly this path, without considering other readings of it."""
         table = self._tables.get(listener)
         if table is None:
@@ -514,9 +505,7 @@ def _explain_route(
         *([f"method {method}"] if route.methods else []),
         *(f"header {name}: {mask_header_value(value)}" for name, value in route.headers),
     ]
-    return MatchExplanation(
-        route.name, True, ", ".join(conditions) or "the route matches all requests"
-    )
+    return MatchExplanation(route.name, True, ", ".join(conditions) or "the route matches all requests")
 
 
 def _describe_mismatch(

@@ -154,9 +154,7 @@ def _header_category(name: bytes, is_request: bool) -> int:
     return category
 
 
-def parse_request(
-    octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int
-) -> RequestHead:
+def parse_request(octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int) -> RequestHead:
     """Parse a head like `parse_request_head`, trying the fast path first."""
     head = try_fast_request(octets, previous, line_max, fields_max)
     return parse_request_head(octets, previous, line_max, fields_max) if head is None else head
@@ -197,9 +195,7 @@ def _parse_request_fast(
     else:
         fields = RequestFields(b"")
         fields.plain = True
-        fields.forwarded, fields.names, end = _parse_header_lines(
-            fields, octets, line_end, fields_max
-        )
+        fields.forwarded, fields.names, end = _parse_header_lines(fields, octets, line_end, fields_max)
         if not end or fields.host is None:
             return None
         fields.block = octets[line_end:end]  # After the check: compiled, a reversed slice fails.
@@ -288,9 +284,7 @@ def _parse_header_lines(
             category = _header_category(octets[line + 2 : colon], is_request)
             if category == _CONDITION and isinstance(fields, RequestFields):
                 fields.conditions += octets[line:end]
-            elif category != _OTHER and not _record_header(
-                fields, category, octets, colon + 2, end
-            ):
+            elif category != _OTHER and not _record_header(fields, category, octets, colon + 2, end):
                 return forwarded, 0, 0
         if category <= _FORWARDED_MAX:
             names |= name_bit(octets[line + 2], colon - line - 2)
@@ -313,9 +307,7 @@ def _record_header(
     return _record_response_header(fields, category, octets, start, end)
 
 
-def _record_request_header(
-    fields: RequestFields, category: int, octets: bytes, start: i64, end: i64
-) -> bool:
+def _record_request_header(fields: RequestFields, category: int, octets: bytes, start: i64, end: i64) -> bool:
     value = octets[start:end]
     if category == _HOST_NAME and fields.host is None:
         fields.host = value
@@ -393,12 +385,7 @@ def _is_simple_host(block: bytes, start: i64, end: i64) -> bool:
     if name_end == end:
         return True
     port = block[name_end + 1 : end]
-    return (
-        name_end > start
-        and block[name_end] == _COLON
-        and len(port) <= 5
-        and (port.isdigit() or not port)
-    )
+    return name_end > start and block[name_end] == _COLON and len(port) <= 5 and (port.isdigit() or not port)
 
 
 def _parse_decimal(octets: bytes, start: i64, end: i64) -> i64:

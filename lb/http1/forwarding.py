@@ -29,9 +29,7 @@ VIA_LOOPS_MAX: Final = 4  # An instance may legitimately route to its own listen
 
 # RFC 9110 9.2.2. This is an allow-list, because an unknown method may not be idempotent. The last
 # four are read-only methods, used by WebDAV, CalDAV and CardDAV (RFC 4918, 3253, 5323).
-IDEMPOTENT: Final = frozenset(
-    b"GET HEAD OPTIONS TRACE PUT DELETE PROPFIND REPORT SEARCH QUERY".split()
-)
+IDEMPOTENT: Final = frozenset(b"GET HEAD OPTIONS TRACE PUT DELETE PROPFIND REPORT SEARCH QUERY".split())
 # Content has no defined semantics for these methods (RFC 9110 9.3), so some servers parse it as the
 # next request.
 BODILESS_METHODS: Final = frozenset({b"GET", b"HEAD", b"DELETE"})
@@ -65,9 +63,7 @@ def build_request_headers(
     elif fields.length >= 0:
         framing = b"\r\nContent-Length: %d" % fields.length
     if fields.max_forwards >= 0:
-        framing += b"\r\nMax-Forwards: %d" % (
-            fields.max_forwards - (head.method in MAX_FORWARDS_METHODS)
-        )
+        framing += b"\r\nMax-Forwards: %d" % (fields.max_forwards - (head.method in MAX_FORWARDS_METHODS))
     if fields.expects_continue and head.minor:  # Ignored in HTTP/1.0 (RFC 9110 10.1.1).
         framing += b"\r\nExpect: 100-continue"
     if upgrade or fields.te:

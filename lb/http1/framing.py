@@ -32,8 +32,7 @@ _LF: Final = 0x0A
 _INVALID_DIGIT: Final = 16
 # The value of each byte as a hexadecimal digit.
 _DIGITS: Final = bytes(
-    int(chr(octet), 16) if octet in b"0123456789abcdefABCDEF" else _INVALID_DIGIT
-    for octet in range(256)
+    int(chr(octet), 16) if octet in b"0123456789abcdefABCDEF" else _INVALID_DIGIT for octet in range(256)
 )
 
 # A size has at most 15 digits, so it is under 2**60.

@@ -20,12 +20,7 @@ import httptools
 
 from lb.errors import BackendError, ClientError
 from lb.http.header_lists import split_list_header
-from lb.http.header_policy import (
-    DROPPED_FROM_REQUEST,
-    DROPPED_FROM_RESPONSE,
-    fold_name,
-    is_identity_header,
-)
+from lb.http.header_policy import DROPPED_FROM_REQUEST, DROPPED_FROM_RESPONSE, fold_name, is_identity_header
 from lb.http.message import (
     NAME_CACHED_BYTES_MAX,
     NAMES_CACHED_MAX,
@@ -141,21 +136,13 @@ def parse_response_head(raw: bytes, previous: ResponseHead | None) -> ResponseHe
 
 
 def modify_request(
-    head: RequestHead,
-    *,
-    target: bytes,
-    forwarded: bytes,
-    host: bytes | None,
-    length: int,
-    chunked: bool,
+    head: RequestHead, *, target: bytes, forwarded: bytes, host: bytes | None, length: int, chunked: bool
 ) -> RequestHead:
     """Return a copy of `head` with the given target, headers and framing."""
     fields = head.fields.copy()
     fields.forwarded, fields.host = forwarded, host
     fields.length, fields.chunked = length, chunked
-    fields.auth_scheme = b"".join(
-        map(connection_auth_scheme, header_values(forwarded, b"authorization"))
-    )
+    fields.auth_scheme = b"".join(map(connection_auth_scheme, header_values(forwarded, b"authorization")))
     return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 
@@ -188,9 +175,7 @@ def validate_request(head: bytes, method: bytes) -> None:
         validate_request(b"POST" + head[len(method) :], b"POST")
         if method.upper() in _SPECIAL_METHODS:
             name = method.decode()
-            raise ClientError(
-                501, f"unknown method {name}: method names are case-sensitive"
-            ) from None
+            raise ClientError(501, f"unknown method {name}: method names are case-sensitive") from None
 
 
 def validate_response(head: bytes) -> None:
@@ -244,9 +229,7 @@ def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[byte
     """Apply all Connection, Upgrade and TE headers of a request; return Connection's options."""
     options = _parse_connection_options(connection)
     if options is None:
-        raise ClientError(
-            400, f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options"
-        )
+        raise ClientError(400, f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options")
     fields.close = b"close" in options
     if b"upgrade" not in options:
         fields.upgrade = b""  # RFC 9110 7.8
@@ -301,11 +284,7 @@ def _parse_connection_options(values: set[bytes]) -> set[bytes] | None:
 def _identity_lines(lines: list[bytes]) -> list[bytes]:
     return [
         b"",
-        *(
-            line
-            for line in lines
-            if _find_request_rule(line.partition(b":")[0]) is _flag_identity_header
-        ),
+        *(line for line in lines if _find_request_rule(line.partition(b":")[0]) is _flag_identity_header),
     ]
 
 
@@ -397,9 +376,7 @@ def _parse_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _parse_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.auth_scheme = fields.auth_scheme or connection_auth_scheme(
-        value
-    )  # The line is also forwarded.
+    fields.auth_scheme = fields.auth_scheme or connection_auth_scheme(value)  # The line is also forwarded.
 
 
 def _parse_max_forwards(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
@@ -503,9 +480,7 @@ def _find_request_rule(name: bytes) -> _RequestRule | None:
         return None
     lower = name.lower()
     plain = fold_name(lower)
-    is_lookalike = plain != lower and (
-        plain in SPECIAL_REQUEST_HEADERS or is_identity_header(plain)
-    )
+    is_lookalike = plain != lower and (plain in SPECIAL_REQUEST_HEADERS or is_identity_header(plain))
     # Underscores are allowed in metadata keys (x-amz-meta-my_key), because those are signed.
     dropped = lower in DROPPED_FROM_REQUEST or b"_" in lower.partition(b"-meta-")[0]
     other = (
@@ -523,9 +498,7 @@ def _find_response_rule(name: bytes) -> _ResponseRule | None:
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    rule = _RESPONSE_RULES.get(
-        lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_header
-    )
+    rule = _RESPONSE_RULES.get(lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_header)
     return _cache_rule(_response_rule_memo, name, rule)
 
 

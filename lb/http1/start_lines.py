@@ -15,9 +15,7 @@ from lb.http.target import split_absolute_target
 
 # A target must not contain `#` (RFC 9112 3.2). Servers that truncate it there would see a different
 # path.
-_REQUEST_LINE = re.compile(
-    rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([!\"$-~\x80-\xff]+) HTTP/([0-9]\.[0-9])\r\n"
-)
+_REQUEST_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([!\"$-~\x80-\xff]+) HTTP/([0-9]\.[0-9])\r\n")
 _STATUS_LINE = re.compile(rb"HTTP/1\.([01]) ([1-9][0-9][0-9])(?: [\t -~\x80-\xff]*)?\r\n")
 # Matches an incomplete request line that can still become valid.
 _PARTIAL_REQUEST_LINE = re.compile(
@@ -43,9 +41,7 @@ def parse_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
         return method, target, 1, match.end() - 2
     if version[:1] != b"1":
         # HTTP/0.9 requests have no version field, so an explicit 0.x is malformed.
-        raise ClientError(
-            505 if version >= b"2" else 400, "unsupported HTTP version: expected HTTP/1.x"
-        )
+        raise ClientError(505 if version >= b"2" else 400, "unsupported HTTP version: expected HTTP/1.x")
     return method, target, int(version != b"1.0"), match.end() - 2
 
 

@@ -86,9 +86,7 @@ class MemoryBudget:
 
     __slots__ = ("_accounts", "_review_at", "held", "limit", "stalled_limit")
 
-    def __init__(
-        self, limit: int = BUDGET_BYTES_MAX, stalled_limit: int = STALLED_BYTES_MAX
-    ) -> None:
+    def __init__(self, limit: int = BUDGET_BYTES_MAX, stalled_limit: int = STALLED_BYTES_MAX) -> None:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = 0

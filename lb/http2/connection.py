@@ -81,9 +81,7 @@ class Limits:
 
     __slots__ = ("block_bytes", "continuations", "entries", "fields", "head_bytes", "streams")
 
-    def __init__(
-        self, streams: int, head_bytes: int, fields: int, block_bytes: int, entries: int
-    ) -> None:
+    def __init__(self, streams: int, head_bytes: int, fields: int, block_bytes: int, entries: int) -> None:
         self.streams = streams  # concurrent streams
         self.head_bytes = head_bytes  # Exceeding this or `fields` rejects only the message.
         self.fields = fields
@@ -133,12 +131,7 @@ class Connection(Sender):
     @property
     def buffered_bytes(self) -> int:
         """The bytes of memory in queued bodies, unwritten frames and incomplete input."""
-        return (
-            self._queue_memory
-            + self.backlog_bytes
-            + len(self._partial)
-            + self._decoder.buffered_bytes
-        )
+        return self._queue_memory + self.backlog_bytes + len(self._partial) + self._decoder.buffered_bytes
 
     def discard(self) -> None:
         """
@@ -174,9 +167,7 @@ class Connection(Sender):
                 high, low, kind, flags, stream_id = FRAME_HEADER.unpack_from(data, at)
                 end = at + 9 + (high << 16 | low)
                 if end - at > 9 + FRAME_BYTES_MAX:
-                    raise H2ConnectionError(
-                        ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large"
-                    )
+                    raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
                 if end > len(data):
                     break
                 self._dispatch_frame(kind, flags, stream_id & WINDOW_MAX, data[at + 9 : end])
@@ -218,9 +209,7 @@ class Connection(Sender):
         elif kind == DATA:
             self._on_data(flags, stream_id, payload)
         elif not self._got_settings and kind != SETTINGS:
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS"
-            )
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS")
         elif kind == WINDOW_UPDATE and len(payload) == 4:
             self._on_window_update(stream_id, int.from_bytes(payload, "big") & WINDOW_MAX)
         elif kind == SETTINGS:
@@ -262,9 +251,7 @@ class Connection(Sender):
         stream.remote_closed = flags & END_STREAM != 0
         if stream.recv_window < 0:
             self._fail_stream(
-                stream,
-                ErrorCode.FLOW_CONTROL_ERROR,
-                "DATA exceeds the stream's flow-control window",
+                stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream's flow-control window"
             )
         elif not stream.got_headers:
             self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "DATA before HEADERS")
@@ -302,8 +289,7 @@ class Connection(Sender):
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
         elif self._is_idle_stream(stream_id):
             raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR,
-                "received a frame for an HTTP/2 stream that was never opened",
+                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
         elif not self._closed_streams.get(stream_id, True):
             self._count_overhead_frame()
@@ -312,9 +298,7 @@ class Connection(Sender):
             self._count_overhead_frame()
 
     def _is_idle_stream(self, stream_id: int) -> bool:
-        return not stream_id or stream_id > (
-            self._last_peer_id if self._server else self._next_id - 2
-        )
+        return not stream_id or stream_id > (self._last_peer_id if self._server else self._next_id - 2)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id % 2 == 0 or not self._got_settings:
@@ -327,8 +311,7 @@ class Connection(Sender):
         if flags & PRIORITIZED:
             if len(payload) < 5:
                 raise H2ConnectionError(
-                    ErrorCode.FRAME_SIZE_ERROR,
-                    "an HTTP/2 HEADERS frame is too short for its priority fields",
+                    ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 HEADERS frame is too short for its priority fields"
                 )
             self_dependent = int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id
             payload = payload[5:]
@@ -336,9 +319,7 @@ class Connection(Sender):
         if flags & END_HEADERS:
             self._on_header_block(stream_id, payload, ends=ends)
             if self_dependent and (stream := self.streams.get(stream_id)) is not None:
-                self._fail_stream(
-                    stream, ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 stream priority"
-                )
+                self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 stream priority")
         else:
             self._block_stream, self._block_flags = stream_id, flags
             self._block_frames, self._block_size = 1, len(payload)
@@ -353,9 +334,7 @@ class Connection(Sender):
         self._block_size += len(payload)
         limits = self._limits
         if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
-            raise H2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long"
-            )
+            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long")
         if flags & END_HEADERS:
             stream_id, self._block_stream = self._block_stream, 0
             self._on_header_block(stream_id, payload, ends=self._block_flags & END_STREAM != 0)
@@ -381,9 +360,7 @@ class Connection(Sender):
                 self._open_stream(stream_id, fields, ends=ends)
             return
         if stream.remote_closed:
-            self._fail_stream(
-                stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream"
-            )
+            self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
             return
         stream.remote_closed = ends
         try:
@@ -406,9 +383,7 @@ class Connection(Sender):
         ):
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
         if not self._closed_streams.get(stream_id, True):
-            raise H2ConnectionError(
-                ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream"
-            )
+            raise H2ConnectionError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
         self._count_overhead_frame()
 
     def _open_stream(self, stream_id: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
@@ -468,33 +443,25 @@ class Connection(Sender):
         stream = self.streams.get(stream_id)
         if not stream_id:
             if not increment:
-                raise H2ConnectionError(
-                    ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
-                )
+                raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero")
             self.send_window += increment
             if self.send_window > WINDOW_MAX:
                 raise H2ConnectionError(
-                    ErrorCode.FLOW_CONTROL_ERROR,
-                    "the HTTP/2 flow-control window exceeds its maximum",
+                    ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
                 )
         elif stream is not None:
             stream.send_window += increment
             if not increment:
-                self._fail_stream(
-                    stream, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
-                )
+                self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero")
             elif stream.send_window > WINDOW_MAX:
                 self._fail_stream(
-                    stream,
-                    ErrorCode.FLOW_CONTROL_ERROR,
-                    "the HTTP/2 flow-control window exceeds its maximum",
+                    stream, ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
                 )
             elif stream.queued and stream.send_window > 0:
                 self._ready[stream_id] = stream
         elif self._is_idle_stream(stream_id):
             raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR,
-                "received a frame for an HTTP/2 stream that was never opened",
+                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
         self._count_overhead_frame()  # Sending DATA earns credit for these: see `_send_data_frame`.
 
@@ -530,16 +497,14 @@ class Connection(Sender):
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > WINDOW_MAX:
                 raise H2ConnectionError(
-                    ErrorCode.FLOW_CONTROL_ERROR,
-                    "the HTTP/2 flow-control window exceeds its maximum",
+                    ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
                 )
             increment, self._initial_window = value - self._initial_window, value
             for stream in tuple(self.streams.values()):
                 stream.send_window += increment
                 if stream.send_window > WINDOW_MAX:
                     raise H2ConnectionError(
-                        ErrorCode.FLOW_CONTROL_ERROR,
-                        "the HTTP/2 flow-control window exceeds its maximum",
+                        ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
                     )
                 if stream.queued and stream.send_window > 0:
                     self._ready[stream.id] = stream
@@ -593,8 +558,7 @@ class Connection(Sender):
             self._close_stream(stream, code or (0 if stream.local_closed else ErrorCode.CANCEL))
         elif self._is_idle_stream(stream_id):
             raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR,
-                "received a frame for an HTTP/2 stream that was never opened",
+                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
         else:
             self._count_overhead_frame()
@@ -629,7 +593,5 @@ class Connection(Sender):
 
 def _strip_padding(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise H2ConnectionError(
-            ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame"
-        )
+        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame")
     return payload[1 : len(payload) - payload[0]]

@@ -130,9 +130,5 @@ class ConnectionClosed(Event):
 
 
 StreamEvent = (
-    DataReceived
-    | InformationalResponseReceived
-    | ResponseReceived
-    | StreamClosed
-    | TrailersReceived
+    DataReceived | InformationalResponseReceived | ResponseReceived | StreamClosed | TrailersReceived
 )

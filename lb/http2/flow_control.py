@@ -13,9 +13,7 @@ from typing import Final
 INITIAL_WINDOW: Final = 64 * 1024  # initial size, per stream and per client connection
 STREAM_WINDOW_MAX: Final = 8 * 1024 * 1024
 WINDOW_BUDGET_BYTES: Final = 64 * 1024 * 1024  # per worker, beyond the initial windows
-GRANT_DIVISOR: Final = (
-    8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
-)
+GRANT_DIVISOR: Final = 8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
 NEAR_WINDOW: Final = 1024 * 1024  # for nearby peers, and until the round-trip time is known
 TARGET_RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second
 

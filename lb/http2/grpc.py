@@ -55,9 +55,7 @@ def is_grpc(head: RequestHead | None) -> bool:
 
 def grpc_status_fields(reply: Reply) -> Fields:
     """Return the `grpc-status` and `grpc-message` fields for a proxy-generated response."""
-    message = quote(
-        reply_body(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
-    )
+    message = quote(reply_body(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")
     return [
         (b"grpc-status", b"%d" % _STATUSES.get(reply.status, UNKNOWN)),
         (b"grpc-message", message.encode()),

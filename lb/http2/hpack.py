@@ -44,9 +44,7 @@ _STATIC_TABLE_TEXT: Final = (
 )
 _STATIC: Final[list[Field]] = [
     (name, value)
-    for name, _, value in (
-        each.partition(b"=") for each in (b"=|" + _STATIC_TABLE_TEXT).split(b"|")
-    )
+    for name, _, value in (each.partition(b"=") for each in (b"=|" + _STATIC_TABLE_TEXT).split(b"|"))
 ]
 _DYNAMIC: Final = len(_STATIC)  # the index of the newest dynamic table entry
 INVALID_FIELD: Final[Field] = (b"", b"")  # replaces a field that has an invalid name
@@ -61,9 +59,7 @@ _RARELY_REPEATED: Final = frozenset(
 # Sent as never-indexed literals: an attacker who can add fields could otherwise guess their values
 # from the compressed size (RFC 7541 7.1.3).
 _SENSITIVE: Final = frozenset({b"authorization", b"proxy-authorization", b"set-cookie"})
-_STATIC_NAMES: Final = {
-    name: number for number, (name, _) in reversed(list(enumerate(_STATIC))) if number
-}
+_STATIC_NAMES: Final = {name: number for number, (name, _) in reversed(list(enumerate(_STATIC))) if number}
 
 _names: set[bytes] = {name for name, _ in _STATIC if name}
 

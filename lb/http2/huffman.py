@@ -5,9 +5,7 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import Final
 
-CACHE_ENTRIES_MAX: Final = (
-    2048  # Limits of the cache of decoded strings: entries, and bytes per key.
-)
+CACHE_ENTRIES_MAX: Final = 2048  # Limits of the cache of decoded strings: entries, and bytes per key.
 CACHE_KEY_BYTES_MAX: Final = 256
 
 # Symbols by code length in bits. The code is canonical: each is the previous one plus one.
@@ -81,9 +79,7 @@ class _DecoderState(dict[int, tuple["_DecoderState", bytes]]):
 _INVALID: Final = -1000
 _states: Final = {node: _DecoderState(node) for node in (*range(len(_TREE)), _INVALID)}
 # Valid final states: a string is padded with up to seven 1 bits.
-_FINAL_STATES: Final = frozenset(
-    [0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)]
-)
+_FINAL_STATES: Final = frozenset([0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)])
 _cache: dict[bytes, bytes] = {}  # Clients of one kind send mostly the same strings.
 
 

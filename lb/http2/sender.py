@@ -22,18 +22,9 @@ AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
 OBJECT_BYTES: Final = 64  # of memory that each piece in a queue takes in addition to its content
 READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
 
-(
-    DATA,
-    HEADERS,
-    PRIORITY,
-    RST_STREAM,
-    SETTINGS,
-    PUSH_PROMISE,
-    PING,
-    GOAWAY,
-    WINDOW_UPDATE,
-    CONTINUATION,
-) = range(10)
+(DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION) = (
+    range(10)
+)
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
 FRAME_HEADER: Final = struct.Struct("!BHBBI")
 
@@ -86,18 +77,14 @@ class Sender:
         self._server = server
         self._encoder = Encoder()
         self._events: list[Event] = []
-        self._closed_streams: dict[
-            int, bool
-        ] = {}  # recently closed streams: True if we aborted them
+        self._closed_streams: dict[int, bool] = {}  # recently closed streams: True if we aborted them
         self._last_peer_id = 0  # the highest stream ID that the peer has opened
         self._next_id = 1  # the next stream ID that we open
         self._last_accepted_id = WINDOW_MAX  # Streams with higher IDs are refused.
         self._draining = False  # GOAWAY was sent or received: close after the last stream.
         self._closed = False
         self._acks = 0  # unwritten acknowledgements
-        self._overhead_frames = (
-            0  # frames that made no progress; see `Connection._count_overhead_frame`
-        )
+        self._overhead_frames = 0  # frames that made no progress; see `Connection._count_overhead_frame`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
         self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
@@ -111,9 +98,7 @@ class Sender:
         self._charged = 0
         self.bdp = STREAM_WINDOW_MAX  # the estimated bandwidth-delay product, in bytes
         self.recv_window = DEFAULT_WINDOW_SIZE
-        self.target_window = (
-            INITIAL_WINDOW if server else BACKEND_WINDOW
-        )  # the target receive window
+        self.target_window = INITIAL_WINDOW if server else BACKEND_WINDOW  # the target receive window
         self.exempt_bytes = 0  # buffered bytes that do not count against the window
         self._stream_windows = 0  # the sum of all streams' receive windows
         self.unread = 0
@@ -132,9 +117,7 @@ class Sender:
         self._out_size = self._acks = 0
         return b"".join(out)
 
-    def _write_frame(
-        self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview
-    ) -> None:
+    def _write_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         size = len(payload)
         self._out.append(FRAME_HEADER.pack(size >> 16, size & 0xFFFF, frame_type, flags, stream_id))
         if size:
@@ -160,9 +143,7 @@ class Sender:
         self._send_headers(stream, fields, ends=end_stream)
         return stream_id
 
-    def send_response(
-        self, stream_id: int, fields: Iterable[Field], *, end_stream: bool = False
-    ) -> None:
+    def send_response(self, stream_id: int, fields: Iterable[Field], *, end_stream: bool = False) -> None:
         """Send the headers of a final response."""
         self._send_headers(self._writable_stream(stream_id), fields, ends=end_stream)
 
@@ -170,9 +151,7 @@ class Sender:
         """Send an interim (1xx) response."""
         self._send_headers(self._writable_stream(stream_id), fields, ends=False)
 
-    def send_data(
-        self, stream_id: int, data: bytes | memoryview, *, end_stream: bool = False
-    ) -> None:
+    def send_data(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool = False) -> None:
         """Send body bytes, queueing them if flow control requires it."""
         stream = self._writable_stream(stream_id)
         size = len(data)
@@ -266,9 +245,7 @@ class Sender:
             frame_type = HEADERS
             for at in range(0, len(block), FRAME_BYTES_MAX):
                 last = END_HEADERS if at + FRAME_BYTES_MAX >= len(block) else 0
-                self._write_frame(
-                    frame_type, flags | last, stream.id, block[at : at + FRAME_BYTES_MAX]
-                )
+                self._write_frame(frame_type, flags | last, stream.id, block[at : at + FRAME_BYTES_MAX])
                 frame_type, flags = CONTINUATION, 0
         if ends:
             stream.end_queued = True
@@ -310,9 +287,7 @@ class Sender:
         # bytes.
         self._overhead_frames -= 4 + 2 * size // READ_MIN
         ends = stream.end_queued and not stream.queued
-        self._write_frame(
-            DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece
-        )
+        self._write_frame(DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece)
         if ends and stream.trailers is not None:
             self._send_headers(stream, stream.trailers, ends=True)
         elif ends:
@@ -329,9 +304,7 @@ class Sender:
         self._write_frame(RST_STREAM, 0, stream.id, code.to_bytes(4, "big"))
         self._close_stream(stream, code, reason, aborted=True)
 
-    def _close_stream(
-        self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False
-    ) -> None:
+    def _close_stream(self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False) -> None:
         stream_id = stream.id
         del self.streams[stream_id]
         self._ready.pop(stream_id, None)
@@ -376,9 +349,7 @@ class Sender:
         if not self.streams:
             self._on_idle()
 
-    def terminate_connection(
-        self, code: int = ErrorCode.NO_ERROR, first_unprocessed: int = 0
-    ) -> None:
+    def terminate_connection(self, code: int = ErrorCode.NO_ERROR, first_unprocessed: int = 0) -> None:
         """
         Send GOAWAY and close immediately.
 
@@ -398,16 +369,12 @@ class Sender:
     def _write_goaway(self, last: int, code: int, reason: str = "") -> None:
         if self._closed:
             raise H2ClosedError("the HTTP/2 connection has ended")
-        last = min(
-            last, self._last_accepted_id
-        )  # The last stream ID must not increase (RFC 9113 6.8).
+        last = min(last, self._last_accepted_id)  # The last stream ID must not increase (RFC 9113 6.8).
         self._write_frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + reason.encode())
 
     # Receive windows.
 
-    def acknowledge_received_data(
-        self, size: int, stream_id: int, *, may_grow: bool = True
-    ) -> None:
+    def acknowledge_received_data(self, size: int, stream_id: int, *, may_grow: bool = True) -> None:
         """
         Return `size` consumed bytes to the receive windows of stream `stream_id` and the
         connection.

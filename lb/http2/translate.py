@@ -29,9 +29,7 @@ Fields = list[tuple[bytes, bytes]]
 _CONNECTION_SPECIFIC: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
-_SINGLE: Final = frozenset(
-    {b":authority", b":method", b":path", b":scheme", b"content-length", b"host"}
-)
+_SINGLE: Final = frozenset({b":authority", b":method", b":path", b":scheme", b"content-length", b"host"})
 _WITH_CONTENT: Final = frozenset({b"POST", b"PUT", b"PATCH"})
 _UNDERSCORED: Final = re.compile(rb"\r\n([^\r:_]*_[^\r:]*):([^\r]*)")
 _WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
@@ -139,9 +137,7 @@ def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> Reques
     """Return a request that also forwards the fields that `underscore_headers` allows."""
     options = b",".join(header_values(head.fields.block, b"connection")).decode("latin-1")
     hop_by_hop = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
-    found = underscore_headers(
-        head, lines_to_fields(head.fields.forwarded), [*claimed, *hop_by_hop]
-    )
+    found = underscore_headers(head, lines_to_fields(head.fields.forwarded), [*claimed, *hop_by_hop])
     if not found:
         return head
     fields = head.fields.copy()
@@ -150,11 +146,7 @@ def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> Reques
 
 
 def response_from_h2(
-    fields: Iterable[tuple[bytes, bytes]],
-    previous: ResponseHead | None,
-    method: bytes,
-    *,
-    end_stream: bool,
+    fields: Iterable[tuple[bytes, bytes]], previous: ResponseHead | None, method: bytes, *, end_stream: bool
 ) -> ResponseHead:
     """
     Convert the fields of an HTTP/2 response to a `ResponseHead`.
@@ -175,12 +167,7 @@ def response_from_h2(
                 if not is_valid_length(value):
                     raise BackendError("malformed Content-Length")
             lines.append(b"%b: %b" % (name, value))
-    if (
-        not has_length
-        and method != b"HEAD"
-        and status not in _WITHOUT_LENGTH
-        and status[:1] != b"1"
-    ):
+    if not has_length and method != b"HEAD" and status not in _WITHOUT_LENGTH and status[:1] != b"1":
         lines.append(b"content-length: 0" if end_stream else b"transfer-encoding: chunked")
     reason = REASONS.get(int(status), b"") if status.isdigit() else b""
     head = b"HTTP/1.1 %b %b%b\r\n\r\n" % (status, reason, b"\r\n".join(lines))

@@ -259,9 +259,7 @@ def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
     """
     fds = array("i")
     data, ancillary, flags, _ = sock.recvmsg(
-        MESSAGE_BYTES_MAX,
-        socket.CMSG_SPACE(MESSAGE_FDS_MAX * fds.itemsize),
-        socket.MSG_CMSG_CLOEXEC,
+        MESSAGE_BYTES_MAX, socket.CMSG_SPACE(MESSAGE_FDS_MAX * fds.itemsize), socket.MSG_CMSG_CLOEXEC
     )
     for level, kind, chunk in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):

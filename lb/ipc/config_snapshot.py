@@ -22,14 +22,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import (
-    Callable,
-    Collection,
-    Container,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from functools import cache
 from hashlib import blake2b
@@ -50,12 +43,7 @@ from lb.ipc.endpoints import (
     backend_rows,
     needs_resolving,
 )
-from lb.ipc.worker_config import (
-    NO_CERTIFICATES,
-    Certificates,
-    build_worker_config,
-    sources_by_digest,
-)
+from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, build_worker_config, sources_by_digest
 from lb.model import Endpoint, Health, State, WorkerConfig
 
 if TYPE_CHECKING:
@@ -339,9 +327,7 @@ def pack(snapshot: ConfigSnapshot) -> bytes:
             "parts": [(name, len(body)) for name, body in snapshot.parts.items()],
         }
     )
-    return b"".join(
-        (PREFACE.pack(MAGIC, FORMAT, len(table)), table, *snapshot.parts.values()),
-    )
+    return b"".join((PREFACE.pack(MAGIC, FORMAT, len(table)), table, *snapshot.parts.values()))
 
 
 def unpack(data: bytes) -> ConfigSnapshot:
@@ -352,13 +338,10 @@ def unpack(data: bytes) -> ConfigSnapshot:
         )
     magic, number, table_bytes = PREFACE.unpack_from(data)
     if magic != MAGIC:
-        raise SnapshotFormatError(
-            "internal error: the data sent to a worker process is not a config"
-        )
+        raise SnapshotFormatError("internal error: the data sent to a worker process is not a config")
     if number not in READABLE_FORMATS:
         raise SnapshotFormatError(
-            f"the config sent to a worker process has format {number}, but this version reads "
-            f"format {FORMAT}"
+            f"the config sent to a worker process has format {number}, but this version reads format {FORMAT}"
         )
     start = PREFACE.size + table_bytes
     try:
@@ -489,9 +472,7 @@ class SnapshotDelta:
     health: dict[str, dict[str, Health]] | None
     tls_material: dict[str, bytes] | None = field(default=None, repr=False)
     ejections: dict[str, dict[str, Ejection]] | None = None
-    sources: dict[str, bytes] | None = field(
-        default=None, repr=False
-    )  # Set together with `config`.
+    sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `config`.
     blocks: dict[str, float] | None = None
     purges: list[list[object]] | None = None
 
@@ -571,9 +552,7 @@ class SnapshotAssembler:
 
     def _parts_by_digest(self, prefix: str) -> dict[str, bytes]:
         return {
-            name.removeprefix(prefix): body
-            for name, body in self._parts.items()
-            if name.startswith(prefix)
+            name.removeprefix(prefix): body for name, body in self._parts.items() if name.startswith(prefix)
         }
 
     def _collect_upstreams(self, changed: Iterable[str]) -> dict[str, tuple[Endpoint, ...]] | None:

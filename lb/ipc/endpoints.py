@@ -60,9 +60,7 @@ def endpoints_of(address: str, resolved: Resolved) -> tuple[str, ...]:
     return resolved.get(address, ()) if needs_resolving(address) else (address,)
 
 
-def allowed_endpoints(
-    row: BackendRow, resolved: Resolved, admins: Container[str]
-) -> tuple[str, ...]:
+def allowed_endpoints(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
     """Return the endpoints of a backend that Accord is allowed to connect to."""
     endpoints = endpoints_of(row.address, resolved)
     if row.from_file:
@@ -128,19 +126,13 @@ def make_backend_row(key: str, backend: BackendEntry, declared: FileBackend | No
     return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 
-def backend_rows(
-    name: str, upstream: schema.Upstream, entry: UpstreamEntry | None
-) -> list[BackendRow]:
+def backend_rows(name: str, upstream: schema.Upstream, entry: UpstreamEntry | None) -> list[BackendRow]:
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     if entry is not None:
         declared = {} if entry.view is None else entry.view.said
-        return [
-            make_backend_row(key, backend, declared.get(key))
-            for key, backend in entry.backends.items()
-        ]
+        return [make_backend_row(key, backend, declared.get(key)) for key, backend in entry.backends.items()]
     return [
-        BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup)
-        for b in upstream.backends or ()
+        BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup) for b in upstream.backends or ()
     ]
 
 

@@ -81,14 +81,11 @@ class SharedTables:
         size = len(self._view)
         if size < _SLOTS_OFFSET:
             raise ValueError(
-                "internal error: the memory that workers share for plugin tables is too short to "
-                "hold a table"
+                "internal error: the memory that workers share for plugin tables is too short to hold a table"
             )
         magic, slots, self._salt = _HEADER.unpack_from(self._view)
         if magic != MAGIC or size != _SLOTS_OFFSET + slots * _SLOT.size or slots & (slots - 1):
-            raise ValueError(
-                "the plugin table in the workers' shared memory has an unsupported format"
-            )
+            raise ValueError("the plugin table in the workers' shared memory has an unsupported format")
         self._buckets = slots // _BUCKET_SLOTS
 
     def close(self) -> None:

@@ -72,21 +72,13 @@ def build_worker_config(
     return WorkerConfig(
         node=node,
         via=via,
-        listeners=tuple(
-            _build_listener(name, each, certificates) for name, each in config.listener.items()
-        ),
+        listeners=tuple(_build_listener(name, each, certificates) for name, each in config.listener.items()),
         routes=tuple(
-            _apply_split(
-                _build_route(name, each, path, config.node),
-                (splits or {}).get(name),
-                config,
-            )
+            _apply_split(_build_route(name, each, path, config.node), (splits or {}).get(name), config)
             for name, each in config.route.items()
             for path in each.paths()  # Workers get one Route per path, all with the same name.
         ),
-        upstreams=tuple(
-            _build_upstream(name, each, certificates) for name, each in config.upstream.items()
-        ),
+        upstreams=tuple(_build_upstream(name, each, certificates) for name, each in config.upstream.items()),
         access_log=_to_model(config.access_log),
         plugins=_build_plugin_uses("plugins", config.plugins.use),
         code=tuple(_build_plugin_code(name, each) for name, each in config.plugins.code.items()),
@@ -96,18 +88,14 @@ def build_worker_config(
         isolated=isolated,
         private=tuple(config.node.private),
         public_only=tuple(config.plugins.public_only),
-        cache_memory=config.cache.memory
-        if any(each.cache for each in config.route.values())
-        else 0,
+        cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
     )
 
 
 def acme_cert_paths(config: schema.Config) -> dict[str, tuple[str, str]]:
     """Map each ACME host name to the paths of its certificate and key."""
     pairs = (pair for listener in config.listener.values() for pair in listener.tls if pair.acme)
-    return dict(
-        chain.from_iterable(zip(each.acme, each.file_pairs(), strict=True) for each in pairs)
-    )
+    return dict(chain.from_iterable(zip(each.acme, each.file_pairs(), strict=True) for each in pairs))
 
 
 def sources_by_digest(config: schema.Config) -> dict[str, bytes]:
@@ -119,9 +107,7 @@ def sources_by_digest(config: schema.Config) -> dict[str, bytes]:
     return found
 
 
-def _build_plugin_uses(
-    config_path: str, uses: Iterable[schema.PluginEntry]
-) -> tuple[model.PluginUse, ...]:
+def _build_plugin_uses(config_path: str, uses: Iterable[schema.PluginEntry]) -> tuple[model.PluginUse, ...]:
     """
     Convert plugin uses. `config_path` and the plugin name identify a use; repeats get `#2`, `#3`...
     """
@@ -156,9 +142,7 @@ def _to_model(section: Any, **values: Any) -> Any:
     return kind(**values)
 
 
-def _build_listener(
-    name: str, listener: schema.Listener, certificates: Certificates
-) -> model.Listener:
+def _build_listener(name: str, listener: schema.Listener, certificates: Certificates) -> model.Listener:
     result: model.Listener = _to_model(
         listener,
         name=name,
@@ -170,9 +154,7 @@ def _build_listener(
     return result
 
 
-def _build_listener_tls(
-    listener: schema.Listener, certificates: Certificates
-) -> model.ListenerTls | None:
+def _build_listener_tls(listener: schema.Listener, certificates: Certificates) -> model.ListenerTls | None:
     if not listener.tls:
         return None
     pairs, outdated = certificates.pairs, certificates.out_of_date
@@ -180,9 +162,7 @@ def _build_listener_tls(
     # Clients reject out-of-date certificates, so omit one if valid ones cover all of its names.
     covered = {name for files in served if files not in outdated for name in pairs[files].names}
     served = [
-        files
-        for files in served
-        if files not in outdated or not covered.issuperset(pairs[files].names)
+        files for files in served if files not in outdated or not covered.issuperset(pairs[files].names)
     ]
     return model.ListenerTls(
         certificates=tuple(pairs[pair] for pair in served),
@@ -206,9 +186,7 @@ def _build_static_files(route: schema.Route, node: schema.Node) -> model.Files |
     )
 
 
-def _build_route(
-    name: str, route: schema.Route, path: str | None, node: schema.Node
-) -> model.Route:
+def _build_route(name: str, route: schema.Route, path: str | None, node: schema.Node) -> model.Route:
     target = route.upstream
     result: model.Route = _to_model(
         route,
@@ -242,9 +220,7 @@ def outlier_settings(upstream: schema.Upstream) -> model.Outlier:
     return rule
 
 
-def _build_upstream(
-    name: str, upstream: schema.Upstream, certificates: Certificates
-) -> model.Upstream:
+def _build_upstream(name: str, upstream: schema.Upstream, certificates: Certificates) -> model.Upstream:
     tls, buffer = upstream.tls, upstream.buffer
     pair = certificates.pairs.get((tls.cert, tls.key))
     result: model.Upstream = _to_model(

@@ -82,9 +82,7 @@ def load_cert_and_key(context: ssl.SSLContext, pem: bytes) -> None:
 def format_subject_dn(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
     """Format a subject as an RFC 4514 string: most specific part first, in header-safe ASCII."""
     parts = [
-        "+".join(
-            f"{_SHORT_NAMES.get(kind, kind)}={_escape_dn_value(value)}" for kind, value in each
-        )
+        "+".join(f"{_SHORT_NAMES.get(kind, kind)}={_escape_dn_value(value)}" for kind, value in each)
         for each in subject
     ]
     return ",".join(reversed(parts)).encode("ascii")

@@ -354,8 +354,7 @@ class Response(ResponseState):
             raise ValueError(f"status {before} cannot be changed to {value}: use 200 to 599")
         if (value in BODILESS) != (before in BODILESS):
             raise ValueError(
-                f"status {before} cannot be changed to {value}, because only one of them"
-                " allows a body"
+                f"status {before} cannot be changed to {value}, because only one of them allows a body"
             )
         self.new_status = value
 
@@ -425,9 +424,7 @@ def reply(
     if not isinstance(status, int) or not 200 <= status <= 599:
         raise ValueError(f"{status} is not a valid status for a reply; use 200 to 599")
     if outcome not in ("", "ok", "denied", "rate_limited", "resource_limited"):
-        raise ValueError(
-            f"the outcome {outcome!r} is not one of ok, denied, rate_limited, resource_limited"
-        )
+        raise ValueError(f"the outcome {outcome!r} is not one of ok, denied, rate_limited, resource_limited")
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     fields = []
     for name, value in pairs:
@@ -588,11 +585,7 @@ class Plugin(Generic[C]):
 
 RequestHook = Callable[[Request], "Reply | Awaitable[Reply | None] | None"]
 ResponseHook = Callable[[Request, Response], "Reply | Awaitable[Reply | None] | None"]
-HOOKS: Final = {
-    "on_request": ("req",),
-    "on_response": ("req", "res"),
-    "on_finish": ("req", "result"),
-}
+HOOKS: Final = {"on_request": ("req",), "on_response": ("req", "res"), "on_finish": ("req", "result")}
 
 
 def is_async_hook(hook: object) -> bool:

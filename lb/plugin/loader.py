@@ -78,9 +78,7 @@ def load_source(stem: str, source: bytes, file: str) -> ModuleType:
         ) from None
     except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"cannot be imported: {format_error(error)}",
-            file=file,
-            line=traceback_line(error, file),
+            f"cannot be imported: {format_error(error)}", file=file, line=traceback_line(error, file)
         ) from None
     finally:
         if not loaded:
@@ -113,9 +111,7 @@ def find_plugin_class(module: ModuleType) -> type[Plugin[Any]] | None:
     ]
     if len(found) > 1:
         names = " and ".join(cls.__name__ for cls in found)
-        raise PluginError(
-            f"a file must define only one plugin, but this one defines {names}", file=file
-        )
+        raise PluginError(f"a file must define only one plugin, but this one defines {names}", file=file)
     if not found:
         return None
     validate_plugin_class(found[0], file)
@@ -184,20 +180,15 @@ def load_plugin_class(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
     if "entry" in code:
         cls = getattr(module, code["entry"].partition(":")[2] or name, None)
         if not (isinstance(cls, type) and issubclass(cls, Plugin)):
-            raise PluginError(
-                f"{code['entry']} is not a plugin", "it must be a subclass of Plugin", file
-            )
+            raise PluginError(f"{code['entry']} is not a plugin", "it must be a subclass of Plugin", file)
         validate_plugin_class(cls, file)
     else:
         cls = find_plugin_class(module)
         if cls is None:
-            raise PluginError(
-                "the file does not define a plugin", "define a subclass of Plugin", file
-            )
+            raise PluginError("the file does not define a plugin", "define a subclass of Plugin", file)
     if "entry" not in code and cls.name != name:
         raise PluginError(
-            f'the plugin name changed from "{name}" to "{cls.name}" while it was being loaded',
-            file=file,
+            f'the plugin name changed from "{name}" to "{cls.name}" while it was being loaded', file=file
         )
     return cls
 

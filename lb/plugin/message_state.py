@@ -47,9 +47,7 @@ class RequestState:
         headers = self._headers
         if headers is None:
             fields = self._head.fields
-            headers = Headers(
-                fields.block, fields.forwarded, REQUEST_READ_ONLY, fields.plain, fields.names
-            )
+            headers = Headers(fields.block, fields.forwarded, REQUEST_READ_ONLY, fields.plain, fields.names)
             self._headers = headers
         return headers
 
@@ -63,9 +61,7 @@ class ResponseState:
     resized: bool = False  # A transform may change the body's length.
     new_status: int = 0
 
-    def __init__(
-        self, source: HeadSource, backend: str, has_body: bool, endpoint: str = ""
-    ) -> None:
+    def __init__(self, source: HeadSource, backend: str, has_body: bool, endpoint: str = "") -> None:
         self._source = source
         self.backend = backend  # The backend's key, or "" if the proxy itself responds.
         self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.

@@ -301,9 +301,7 @@ class Exchange(ExchangeInterface):
         if body.collecting and not body.complete and fields.expects_continue and self.head.minor:
             self._send_continue()  # A buffered request is forwarded without Expect.
         if not body.collecting:
-            if (
-                self.request_filter is None and not fields.chunked
-            ):  # Otherwise early data could end it.
+            if self.request_filter is None and not fields.chunked:  # Otherwise early data could end it.
                 self._client.deliver_early_body()
             self._pick_endpoint(now)
         elif body.is_collected(self.started):
@@ -331,11 +329,7 @@ class Exchange(ExchangeInterface):
             self._reject_large_body(limit)
             return
         body.add(payload, end_stream=end_stream)
-        if (
-            end_stream
-            and self._outgoing_head.fields.trailer
-            and (trailers := self._client.trailers)
-        ):
+        if end_stream and self._outgoing_head.fields.trailer and (trailers := self._client.trailers):
             body.trailers = filter_request_trailers(trailers, self.plugin_headers)
         if body.collecting:
             if self._counted_active and body.is_collected(self.started):
@@ -466,11 +460,7 @@ class Exchange(ExchangeInterface):
     def on_queue_timeout(self) -> None:
         self._leave_queue()
         self.respond(
-            Reply(
-                503,
-                "queue_timeout",
-                "timed out in the queue while waiting for an available backend",
-            )
+            Reply(503, "queue_timeout", "timed out in the queue while waiting for an available backend")
         )
 
     def _leave_queue(self) -> None:
@@ -501,9 +491,7 @@ class Exchange(ExchangeInterface):
         self._connecting = pool.connect(self, pool_key)
         if self._connecting is None:
             self._end_attempt(endpoint, "resource_limited", now, _NEUTRAL)
-            self.respond(
-                Reply(503, "resource_limited", "too many pending connections to the backend")
-            )
+            self.respond(Reply(503, "resource_limited", "too many pending connections to the backend"))
 
     def _pool_key(self, endpoint: LiveEndpoint) -> PoolKey:
         """Return the PROXY header and SNI name that this request's connection must use."""
@@ -512,9 +500,7 @@ class Exchange(ExchangeInterface):
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
         if pool.sni_from_host:
             original_host = self._outgoing_head.fields.host
-            name = sni_from_host(
-                upstream_host(self._upstream.host_header, original_host, endpoint.authority)
-            )
+            name = sni_from_host(upstream_host(self._upstream.host_header, original_host, endpoint.authority))
         return PoolKey(header, name)
 
     def _find_idle_connection(
@@ -594,11 +580,7 @@ class Exchange(ExchangeInterface):
         self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
     ) -> None:
         self.effective_status = head.effective_status
-        if (
-            self.effective_status != 200
-            and self._endpoint is not None
-            and self._retry_on_status(head, now)
-        ):
+        if self.effective_status != 200 and self._endpoint is not None and self._retry_on_status(head, now):
             return
         self.first_byte_s = now - self._attempt_started
         if self._body is not None:
@@ -608,9 +590,7 @@ class Exchange(ExchangeInterface):
         else:
             self.send_head(head, body, payload, now)
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._state = _RESPONDING
         self.status = head.status
         self.bytes_out += self._client.send_head(self.head, head, body, payload)
@@ -682,16 +662,12 @@ class Exchange(ExchangeInterface):
     def _classify_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
         """Classify the response status, and report it to outlier detection."""
         fault = classify_outcome(self.effective_status)
-        if self.effective_status >= 500 and self._is_client_deadline(
-            endpoint, self.effective_status, now
-        ):
+        if self.effective_status >= 500 and self._is_client_deadline(endpoint, self.effective_status, now):
             fault = _NEUTRAL
         self._upstream.record_outcome(endpoint, fault, STATUS, now)
         return fault
 
-    def _is_client_deadline(
-        self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
-    ) -> bool:
+    def _is_client_deadline(self, endpoint: LiveEndpoint, outcome: Failure | int, now: float) -> bool:
         """Whether an attempt failed only because of the deadline that its client had set."""
         timeout = client_timeout(self.head.fields.forwarded)
         if not is_deadline_missed(outcome, now - self._attempt_started, timeout):
@@ -775,9 +751,7 @@ class Exchange(ExchangeInterface):
         endpoint = self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         now = monotonic()
-        if (
-            self.client_half_closed
-        ):  # The client's half-close caused this, so the backend is not at fault.
+        if self.client_half_closed:  # The client's half-close caused this, so the backend is not at fault.
             self.status = self.status or 499
             self._release_backend("client_closed", now, reusable=False, fault=_NEUTRAL)
             self._finish("client_closed", now, abort=True)
@@ -799,14 +773,10 @@ class Exchange(ExchangeInterface):
             return self._classify_response(endpoint, now)
         backend, streaming_rpc = self._backend, may_be_streaming_rpc(self.head.fields.forwarded)
         if failure is Failure.TLS:
-            unexpected = (
-                endpoint.pool.sni_from_host
-            )  # The client chose the SNI name, which may be bogus.
+            unexpected = endpoint.pool.sni_from_host  # The client chose the SNI name, which may be bogus.
         else:
             unexpected = not streaming_rpc and not self._upstream.serves_non_grpc
-        stalled = (
-            not streaming_rpc and backend is not None and backend.wait_time(now) < -ABANDONED_S
-        )
+        stalled = not streaming_rpc and backend is not None and backend.wait_time(now) < -ABANDONED_S
         kind = ERROR_KINDS.get(failure, "")
         after_goaway = backend is not None and backend.has_got_goaway
         fault = classify_outcome(
@@ -863,9 +833,7 @@ class Exchange(ExchangeInterface):
         # The retry budget limits duplicated work, so it does not apply to unsent requests.
         if decision is RetryDecision.YES and self._request_sent and not self._retrying:
             return (
-                RetryDecision.YES
-                if upstream.budget.allows_retry(upstream.active, now)
-                else RetryDecision.NO
+                RetryDecision.YES if upstream.budget.allows_retry(upstream.active, now) else RetryDecision.NO
             )
         return decision
 
@@ -908,9 +876,7 @@ class Exchange(ExchangeInterface):
         ):
             return False
         if range_mismatch:
-            self._outgoing_head = with_headers(
-                outgoing, strip_range_headers(outgoing.fields.forwarded)
-            )
+            self._outgoing_head = with_headers(outgoing, strip_range_headers(outgoing.fields.forwarded))
         elif upstream.pick([*self._tried, endpoint], self._key, now) is None:
             return False
         backend.close()
@@ -959,9 +925,7 @@ class Exchange(ExchangeInterface):
             return 0.0  # Long polls and streams routinely end when the client leaves or times out.
         if self._client.write_paused:
             return 0.0  # The response may be there already: we are not reading it.
-        return (
-            now - self._attempt_started if self._backend is None else self._backend.wait_time(now)
-        )
+        return now - self._attempt_started if self._backend is None else self._backend.wait_time(now)
 
     def on_client_timeout(self, outcome: str, detail: str) -> None:
         self.end_early(Reply(408, outcome, detail))
@@ -1010,9 +974,7 @@ class Exchange(ExchangeInterface):
     def respond(self, reply: Reply) -> None:
         page = self.worker.error_pages.get((self.listener_name, reply.status))
         if page is not None and reply.body is None:
-            reply = render_error_page(
-                reply, page, self.request_id.decode("latin-1"), self.upstream_name
-            )
+            reply = render_error_page(reply, page, self.request_id.decode("latin-1"), self.upstream_name)
         if not self.filters:
             self.send_reply(reply)
             return
@@ -1060,9 +1022,7 @@ class Exchange(ExchangeInterface):
 
     def _end_attempt(self, endpoint: LiveEndpoint, outcome: str, now: float, fault: Fault) -> None:
         """Record the end of an attempt. `outcome` is its outcome, as written to the access log."""
-        self.tries.append(
-            (endpoint.key, now - self._attempt_started, outcome, endpoint.log_address)
-        )
+        self.tries.append((endpoint.key, now - self._attempt_started, outcome, endpoint.log_address))
         if self.hooks is not None:
             self.hooks.record_attempt(endpoint.key, outcome, self._attempt_started, now)
         self._endpoint = None
@@ -1136,9 +1096,7 @@ class Exchange(ExchangeInterface):
         self.plugin = "" if self.hooks is None else self.hooks.plugin
         if failed:
             worker.failed.append(self)
-            if self.status >= FAILED_STATUS or (
-                outcome.startswith("backend_") and not self.is_tunnel
-            ):
+            if self.status >= FAILED_STATUS or (outcome.startswith("backend_") and not self.is_tunnel):
                 worker.count_failure(self)
         if log is not None:
             log.append(self)
@@ -1168,9 +1126,7 @@ class Exchange(ExchangeInterface):
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
         return upstream_host(
-            "keep" if upstream is None else upstream.host_header,
-            self._outgoing_head.fields.host,
-            "",
+            "keep" if upstream is None else upstream.host_header, self._outgoing_head.fields.host, ""
         )
 
     def forwarded_header_lines(self) -> bytes:

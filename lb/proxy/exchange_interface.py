@@ -320,9 +320,7 @@ class ExchangeInterface(Record, ABC):
             self.set_filters(*[each for each in filters if each is not stage])
 
     @abstractmethod
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Send the response headers to the client, along with the body data in `payload`."""
 
     @abstractmethod

@@ -25,16 +25,12 @@ BACKLOG: Final = 4096
 DRAIN_POLL_S: Final = 0.05
 IDLE_GRACE_S: Final = 1.0  # Time allowed for idle clients to leave, if no other worker takes over.
 FINAL_FLUSH_S: Final = 0.5  # Time allowed for the final 503 responses to be sent.
-BACKLOG_WAIT_S: Final = (
-    1.0  # Time that clients over the connection limit wait before they get a 503.
-)
+BACKLOG_WAIT_S: Final = 1.0  # Time that clients over the connection limit wait before they get a 503.
 EVICT_AFTER_FRACTION: Final = 0.5  # Fraction of WAIT_S after which idle connections are evicted.
 ACCEPT_BATCH: Final = 32  # Connections per loop iteration, when accepting manually.
 REJECT_BATCH: Final = 64  # Limits the time that one tick spends rejecting clients.
 
-AcceptQueue = tuple[
-    str, int
-]  # an accept queue: the address as written in the config, and a worker slot
+AcceptQueue = tuple[str, int]  # an accept queue: the address as written in the config, and a worker slot
 Servers = tuple[asyncio.Server, ...]  # for one queue; empty while accepting manually
 
 
@@ -50,22 +46,15 @@ class Listeners:
         self._loop = loop
         self._server = server
         self._servers: dict[AcceptQueue, tuple[Servers, socket.socket]] = {}
-        self._throttled_since: dict[
-            AcceptQueue, float
-        ] = {}  # queues that are throttled, and since when
-        self._manual_queues: set[AcceptQueue] = (
-            set()
-        )  # throttled queues that are being accepted manually
+        self._throttled_since: dict[AcceptQueue, float] = {}  # queues that are throttled, and since when
+        self._manual_queues: set[AcceptQueue] = set()  # throttled queues that are being accepted manually
         self._tasks: set[asyncio.Task[None]] = set()  # little more than ACCEPT_BATCH
         self._pending: Counter[str] = Counter()  # accepted but not yet counted, per listener
         self._accept_scheduled = False
         meters, worker = server.worker.meters, server.worker.worker
         self._view = meters.view
         self._paused_gauge = meters.gauge("lb_worker_accept_paused", worker=str(worker))
-        server.on_limit_reached, server.on_client_closed = (
-            self._on_limit_reached,
-            self._schedule_accept,
-        )
+        server.on_limit_reached, server.on_client_closed = (self._on_limit_reached, self._schedule_accept)
         self._backlog_since: dict[str, float] = {}  # listeners with clients in the backlog
         server.worker.deadlines.every_tick(self._evict_idle)
         server.worker.deadlines.every_tick(self._accept_throttled)
@@ -105,9 +94,7 @@ class Listeners:
         options: dict[str, Any] = {"backlog": BACKLOG}
         if unix:  # Since Python 3.13, the first worker to close would unlink the socket file.
             options["cleanup_socket"] = False
-        return tuple(
-            [await create(accept, sock=sock.dup(), **options) for _ in range(SERVERS_PER_QUEUE)]
-        )
+        return tuple([await create(accept, sock=sock.dup(), **options) for _ in range(SERVERS_PER_QUEUE)])
 
     async def close(
         self, address: str, slot: int, *, permanent: bool = True, has_successor: bool = False
@@ -165,9 +152,7 @@ class Listeners:
         request, even a POST, if the connection closes without a response.
         """
         clients = tuple(self._server.clients)
-        pending = [
-            each for client in clients for each in client.exchanges if each.awaiting_response
-        ]
+        pending = [each for client in clients for each in client.exchanges if each.awaiting_response]
         for exchange in pending:
             exchange.end_early(Reply(503, "shutdown", reason))
         if pending:
@@ -193,9 +178,7 @@ class Listeners:
         """Throttle a listener that is at or near its limit, so that clients wait in the backlog."""
         # Deferred, because the loop's server is in the middle of accepting a connection.
         name_of = self._server.listener_name
-        if any(
-            entry[0] and name_of(queue[0]) == listener for queue, entry in self._servers.items()
-        ):
+        if any(entry[0] and name_of(queue[0]) == listener for queue, entry in self._servers.items()):
             self._loop.call_soon(self._throttle_listener, listener)
 
     def _throttle_listener(self, listener: str) -> None:
@@ -228,9 +211,7 @@ class Listeners:
             # Without descriptors, a loop server would accept and close clients.
             self._stop_servers()
         # Servers on the listener's other addresses would use up the capacity computed below.
-        self._stop_servers(
-            {self._server.listener_name(address) for address, _ in self._throttled_since}
-        )
+        self._stop_servers({self._server.listener_name(address) for address, _ in self._throttled_since})
         paused = 0
         for queue, since in tuple(self._throttled_since.items()):
             _, sock = self._servers[queue]
@@ -260,10 +241,7 @@ class Listeners:
         before, self._backlog_since = self._backlog_since, {}
         server = self._server
         for queue in self._throttled_since:
-            listener, wanted = (
-                server.listener_name(queue[0]),
-                accept_queue_length(self._servers[queue][1]),
-            )
+            listener, wanted = (server.listener_name(queue[0]), accept_queue_length(self._servers[queue][1]))
             if not wanted:
                 continue
             since = self._backlog_since[listener] = before.get(listener, now)
@@ -275,9 +253,7 @@ class Listeners:
                 self._throttled_since[queue] = now
 
     def _has_headroom(self, address: str) -> bool:
-        return self._server.has_headroom(
-            address, self._pending[self._server.listener_name(address)]
-        )
+        return self._server.has_headroom(address, self._pending[self._server.listener_name(address)])
 
     def _accept_manually(self, queue: AcceptQueue, sock: socket.socket) -> None:
         """
@@ -343,9 +319,7 @@ class Listeners:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _accept_backlog(
-        self, address: str, sock: socket.socket, *, single_pass: bool
-    ) -> None:
+    async def _accept_backlog(self, address: str, sock: socket.socket, *, single_pass: bool) -> None:
         """
         Accept the remaining backlog, repeating until it is empty.
 
@@ -390,9 +364,7 @@ def _drop_new_syns(sock: socket.socket) -> None:
     """
     if sock.family == socket.AF_UNIX:
         return
-    program = ctypes.create_string_buffer(
-        b"".join(struct.pack("HBBI", *step) for step in _DROP_SYN_FILTER)
-    )
+    program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in _DROP_SYN_FILTER))
     sock.setsockopt(
         socket.SOL_SOCKET,
         _SO_ATTACH_FILTER,

@@ -36,9 +36,7 @@ if TYPE_CHECKING:
     from lb.proxy.clients.http2 import Http2Connection
 
 SERIES_GC_INTERVAL_S: Final = 30.0
-UPSTREAMS_PER_TICK = (
-    250  # Maximum upstreams for every tick to visit all. Not Final: tests patch it.
-)
+UPSTREAMS_PER_TICK = 250  # Maximum upstreams for every tick to visit all. Not Final: tests patch it.
 TICK_SHARDS: Final = 4  # With more upstreams, the visits are spread over this many ticks.
 ROUTE_CACHE_MAX = 4_096  # Entries in the route cache. Not Final: tests patch it.
 ROUTE_KEY_BYTES_MAX: Final = 512  # Maximum bytes of a route cache key: Host, method and path.
@@ -132,12 +130,8 @@ class LiveConfig:
             known = self._listeners.get(listener) or Listener(listener, ())
             chain = self.plugins.get_chain(known, route, upstream)
             files = self._static_roots.handler_for(listener, route)
-            cache = (
-                self.cache.lookup_for_route(route, upstream, chain) if route and upstream else None
-            )
-            context = RouteContext(
-                self._worker.meters, listener, route, upstream, chain, files, cache
-            )
+            cache = self.cache.lookup_for_route(route, upstream, chain) if route and upstream else None
+            context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
             self._route_contexts[key] = context
         return context
 
@@ -213,13 +207,7 @@ class LiveConfig:
         worker = self._worker
         for name in names - self.upstreams.keys():
             self.upstreams[name] = LiveUpstream(
-                name,
-                worker.loop,
-                worker.deadlines,
-                worker.meters,
-                worker.rng,
-                self._workers,
-                self.ejections,
+                name, worker.loop, worker.deadlines, worker.meters, worker.rng, self._workers, self.ejections
             )
         worker.error_pages = {
             (listener.name, status): sources[digest].decode()
@@ -228,9 +216,7 @@ class LiveConfig:
             if digest in sources  # A removed listener's pages are no longer in the snapshot.
         }
         self.cache.set_memory_limit(config.cache_memory)
-        self._series_marked_at = (
-            NEVER  # Free the metric series of removed objects at the next tick.
-        )
+        self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.set_listener(self.listener_of(client.address) or client.listener)
         self._configure_log(config)
@@ -290,9 +276,7 @@ class LiveConfig:
                 trusts_proxies = bool(listener.trusted_proxies)
                 yield (
                     listener.name,
-                    ResolvedRoute(
-                        context, upstream, listener.ready_path, trusts_proxies=trusts_proxies
-                    ),
+                    ResolvedRoute(context, upstream, listener.ready_path, trusts_proxies=trusts_proxies),
                 )
 
     def cache_route(
@@ -349,9 +333,7 @@ class LiveConfig:
     def top_clients_json(self) -> bytes:
         """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""
         connected = (each.peer for each in self._clients)
-        return (
-            b"[]" if self._log is None else self._log.top_clients_json(self._wall_time(), connected)
-        )
+        return b"[]" if self._log is None else self._log.top_clients_json(self._wall_time(), connected)
 
     def abort_backend_requests(self, upstream: str, key: str) -> None:
         """Abort the in-flight requests of a removed backend, at the next tick."""
@@ -392,9 +374,7 @@ class LiveConfig:
             if upstream.newly_unavailable:
                 unavailable.update(upstream.newly_unavailable)
                 upstream.newly_unavailable.clear()
-        self.removed_upstreams = [
-            each for each in self.removed_upstreams if each.active or each.in_plugins
-        ]
+        self.removed_upstreams = [each for each in self.removed_upstreams if each.active or each.in_plugins]
         if force_drained or soft_drained or unavailable:
             self._end_draining_requests(force_drained, soft_drained, unavailable)
         if not 0 < now - self._series_marked_at < SERIES_GC_INTERVAL_S:

@@ -86,9 +86,7 @@ class FdBudget:
             return
         self._exhausted = exhausted
         if not exhausted:
-            log.info(
-                "accepting new clients again: %d file descriptors are free", free + self.reserved
-            )
+            log.info("accepting new clients again: %d file descriptors are free", free + self.reserved)
             return
         self._next_log_at = now + LOG_EVERY_S
         if self._probe_errno in (0, errno.EMFILE):

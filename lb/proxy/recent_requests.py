@@ -73,9 +73,7 @@ class RecentRequests:
         """
         requests: Counter[str] = Counter()
         failed: Counter[str] = Counter()
-        start = bisect_left(
-            self._batches, now - RATE_WINDOW_S, key=lambda batch: _end_time(batch[-1])
-        )
+        start = bisect_left(self._batches, now - RATE_WINDOW_S, key=lambda batch: _end_time(batch[-1]))
         for each in chain.from_iterable(islice(self._batches, start, None)):
             client, error = _client_and_error(each)
             requests[client] += 1

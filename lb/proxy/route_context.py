@@ -53,11 +53,7 @@ class WorkerState:
     buffers: BufferBudget  # Set by the server, which knows the number of workers.
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        meters: MetricsWriter,
-        rng: random.Random,
-        worker: int,
+        self, loop: asyncio.AbstractEventLoop, meters: MetricsWriter, rng: random.Random, worker: int
     ) -> None:
         self.loop = loop
         self.meters = meters
@@ -107,9 +103,7 @@ class WorkerState:
         """Count a failed request by upstream, backend, method, status and outcome."""
         attempts, outcome = record.tries, record.end
         if outcome == "backend_reset" and attempts:
-            outcome = attempts[-1][
-                2
-            ]  # The attempt's outcome distinguishes a stale idle connection.
+            outcome = attempts[-1][2]  # The attempt's outcome distinguishes a stale idle connection.
         method, code = method_label(record.method), str(record.status)
         key = record.upstream_name, record.backend_key, method, code, outcome
         self.view[self._failures[key]] += 1
@@ -162,9 +156,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         files: Callable[[Any, bytes], bool] | None = None,
         cache: Callable[[Any, float], bool] | None = None,
     ) -> None:
-        self.files = (
-            files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
-        )
+        self.files = files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
         self.has_files_or_cache = files is not None or cache is not None
         self.cache = cache  # Serves the request from the cache if it can: `CacheView.try_serve`.
         self.chain = chain  # The plugin chain, if any.
@@ -185,9 +177,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
             ),
             [(b"GET", code) for code in PREALLOCATED_CODES],
         )
-        seconds = meters.histogram(
-            "lb_request_duration_seconds", route=self.name, upstream=upstream
-        )
+        seconds = meters.histogram("lb_request_duration_seconds", route=self.name, upstream=upstream)
         super().__init__(meters, codes, seconds)
         self.connect_seconds = meters.histogram("lb_backend_connect_seconds", upstream=upstream)
         self.bytes_in = self.bytes_out = 0  # since the last tick

@@ -98,9 +98,7 @@ class ProxyServer(Server):
         self._trim_memory()
         view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
-        self.fd_budget.update(
-            now, len(self.clients) + sum(each.connection_count for each in upstreams)
-        )
+        self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
         if self.fd_budget.capacity <= 0:
             for upstream in upstreams:
                 upstream.close_unused_connections()
@@ -134,9 +132,7 @@ class ProxyServer(Server):
         if counts.open >= limit:
             counts.count_rejected("connections")
             setting = f"listener.{listener.name}.limits.connections"
-            client.rejection = Reply(
-                503, "resource_limited", f"too many open connections: reached {setting}"
-            )
+            client.rejection = Reply(503, "resource_limited", f"too many open connections: reached {setting}")
         else:
             counts.count_accepted()
         self.clients.add(client)
@@ -161,10 +157,7 @@ class ProxyServer(Server):
         ):
             return False
         limit = self._worker_share(client.listener.limits.connections)
-        return (
-            client.connection_limits.open > limit * BLOCKED_FRACTION
-            or not self.fd_budget.has_headroom
-        )
+        return client.connection_limits.open > limit * BLOCKED_FRACTION or not self.fd_budget.has_headroom
 
     def has_headroom(self, address: str, pending: int) -> bool:
         """
@@ -229,9 +222,7 @@ class ProxyServer(Server):
 
     def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
         target, fields = head.target, head.fields
-        if self.config.blocks.clients is not None and self._reject_if_blocked(
-            client, head, started
-        ):
+        if self.config.blocks.clients is not None and self._reject_if_blocked(client, head, started):
             return
         if self.shedder.shed_ratio and self._maybe_shed_load(client, head, started):
             return
@@ -252,16 +243,12 @@ class ProxyServer(Server):
             context, upstream = direct.context, direct.upstream
             info = self._client_info(client, fields) if direct.trusts_proxies else client.info
             key = self._hash_key(direct.hash_key, info, target, fields) if direct.hash_key else b""
-            client.exchange = exchange = Exchange(
-                self.worker, context, upstream, client, info, head, started
-            )
+            client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
             _start_exchange(exchange, context.chain, key, None)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
             self._open_by_route(client, head, started, route_key)
 
-    def _open_by_route(
-        self, client: Client, head: RequestHead, started: float, route_key: RouteKey
-    ) -> None:
+    def _open_by_route(self, client: Client, head: RequestHead, started: float, route_key: RouteKey) -> None:
         method, path = head.method, head.target
         if path[:1] != b"/" and path != b"*":
             authority, path = split_absolute_target(path)
@@ -293,9 +280,7 @@ class ProxyServer(Server):
             reply = _local_reply_for(match)
         if reply is None:
             self.config.cache_route(route_key, listener, route, context, upstream)
-        client.exchange = exchange = Exchange(
-            self.worker, context, upstream, client, info, head, started
-        )
+        client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
         _start_exchange(exchange, chain, key, reply)
 
     def _match_route(self, listener: str, method: bytes, path: str, fields: RequestFields) -> Match:
@@ -315,9 +300,7 @@ class ProxyServer(Server):
             fields.trust_identity_headers()
         return forwarded_client(fields.block, client.info, trust)
 
-    def _hash_key(
-        self, source: str, info: ClientInfo, target: bytes, fields: RequestFields
-    ) -> bytes:
+    def _hash_key(self, source: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
         """Return the request's value for `source`, which is a `split_by` or `hash_key` setting."""
         kind, _, name = source.partition(":")
         if kind == "header":
@@ -372,12 +355,7 @@ class ProxyServer(Server):
         self.respond(client, head, started, reply)
 
     def respond(
-        self,
-        client: Client,
-        head: RequestHead,
-        started: float,
-        reply: Reply,
-        info: ClientInfo | None = None,
+        self, client: Client, head: RequestHead, started: float, reply: Reply, info: ClientInfo | None = None
     ) -> None:
         context, info = self._no_route_context(client), info or client.info
         client.exchange = Exchange(self.worker, context, None, client, info, head, started)
@@ -403,9 +381,7 @@ def _address_key(info: ClientInfo) -> bytes:
     return b"" if info.address == UNIX else info.address.encode()
 
 
-def _start_exchange(
-    exchange: Exchange, chain: PluginChain | None, key: bytes, reply: Reply | None
-) -> None:
+def _start_exchange(exchange: Exchange, chain: PluginChain | None, key: bytes, reply: Reply | None) -> None:
     if chain is not None:
         run_request_plugins(exchange, chain, key, reply)
     elif reply is not None:
@@ -425,9 +401,7 @@ def _local_reply_for(match: Match) -> Reply:
         allow = (("Allow", ", ".join(match.allow)),)
         return Reply(405, "no_route", "no route allows this method for this path", allow)
     if respond is not None:
-        location = (
-            (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
-        )
+        location = (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
         return Reply(respond.status, "ok", headers=location, body=respond.body)
     if match.kind is MatchKind.NOT_FOUND:
         return Reply(404, "no_route", "no route matches, and the listener has no upstream")

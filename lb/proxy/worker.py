@@ -48,9 +48,7 @@ class Worker:
     def __init__(self, slot: int) -> None:
         self._slot = slot
         self._inbox: asyncio.Queue[tuple[Message, list[int]]] = asyncio.Queue(MESSAGES_MAX)
-        self._pending_sockets: dict[
-            AcceptQueue, socket.socket
-        ] = {}  # Received, but not yet accepting.
+        self._pending_sockets: dict[AcceptQueue, socket.socket] = {}  # Received, but not yet accepting.
         self._open_queues: set[AcceptQueue] = set()
         self._closing_queues: dict[AcceptQueue, bool] = {}  # Queues to close; True if permanently.
         self._addresses: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
@@ -62,9 +60,7 @@ class Worker:
         self._meters: MetricsWriter | None = None  # None until the "welcome" message.
         self._stream: FrameStream | None = None
         self._default_drain_s = 0.0  # Default drain timeout, in seconds.
-        self._shutdown_drain_s: float | None = (
-            None  # Drain timeout in seconds; set when shutdown begins.
-        )
+        self._shutdown_drain_s: float | None = None  # Drain timeout in seconds; set when shutdown begins.
         self._has_successor = False  # Whether replacement workers take over after this one exits.
 
     async def main(self, fd: int) -> int:
@@ -72,11 +68,7 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._stop_now = asyncio.Event()
         self._supervisor = SupervisorLink(
-            fd,
-            self._on_message,
-            self._on_supervisor_exit,
-            self._pop_ready_probed,
-            self._export_loop_lag,
+            fd, self._on_message, self._on_supervisor_exit, self._pop_ready_probed, self._export_loop_lag
         )
         while self._shutdown_drain_s is None:
             message, fds = await self._inbox.get()
@@ -86,9 +78,7 @@ class Worker:
             self._stream.close()
         if self._server is not None:
             self._server.ready = False
-            self._server.config.cache.set_memory_limit(
-                0
-            )  # Disable the cache: purges no longer arrive.
+            self._server.config.cache.set_memory_limit(0)  # Disable the cache: purges no longer arrive.
             await self._drain_clients(self._shutdown_drain_s)
             self._server.close()
         self._supervisor.close()
@@ -96,9 +86,7 @@ class Worker:
 
     async def _drain_clients(self, seconds: float) -> None:
         """Drain for up to `seconds`, or until the supervisor orders an immediate stop."""
-        draining = self._loop.create_task(
-            self._listeners.drain(seconds, has_successor=self._has_successor)
-        )
+        draining = self._loop.create_task(self._listeners.drain(seconds, has_successor=self._has_successor))
         stopping = self._loop.create_task(self._stop_now.wait())
         await asyncio.wait({draining, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
@@ -121,9 +109,7 @@ class Worker:
             "accepting connections, finishing in-flight requests"
         )
         # Start draining, because a new supervisor needs to bind the same ports.
-        self._inbox.put_nowait(
-            ({"kind": "drain", "seconds": self._default_drain_s, "followed": False}, [])
-        )
+        self._inbox.put_nowait(({"kind": "drain", "seconds": self._default_drain_s, "followed": False}, []))
 
     async def _run_command(self, message: Message, fds: list[int]) -> None:
         """Run one command from the supervisor."""
@@ -193,12 +179,7 @@ class Worker:
         await self._apply_settings(message, [])
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
-            self._loop,
-            self._slot,
-            message["workers"],
-            meters,
-            random.Random(),
-            SharedTables(tables).table,
+            self._loop, self._slot, message["workers"], meters, random.Random(), SharedTables(tables).table
         )
         server.ready = not message["stopping"]
         self._server = server
@@ -254,9 +235,7 @@ class Worker:
             queue, permanent = self._closing_queues.popitem()
             self._open_queues.discard(queue)
             borrowed = queue[1] != self._slot  # This queue was borrowed from another worker.
-            await self._listeners.close(
-                *queue, permanent=permanent, has_successor=borrowed and not permanent
-            )
+            await self._listeners.close(*queue, permanent=permanent, has_successor=borrowed and not permanent)
         for queue in [queue for queue in self._pending_sockets if queue[0] in self._addresses]:
             await self._listeners.open(*queue, self._pending_sockets.pop(queue))
             self._open_queues.add(queue)
@@ -356,9 +335,7 @@ class Worker:
                 self._stream.send("told", b"[{}]", number=frame.fields["number"])
             case kind:
                 log.error(
-                    "internal error: the controller process sent an unknown message type %r to a "
-                    "worker",
-                    kind,
+                    "internal error: the controller process sent an unknown message type %r to a worker", kind
                 )
 
     def _install_snapshot(self, change: SnapshotDelta) -> None:

@@ -13,15 +13,7 @@ from typing import Final
 
 from lb.errors import AccordError
 from lb.raft.membership import LEARNERS_MAX, VOTERS_MAX
-from lb.raft.messages import (
-    ConfState,
-    Entry,
-    EntryKind,
-    Message,
-    MessageType,
-    SnapChunk,
-    SnapMeta,
-)
+from lb.raft.messages import ConfState, Entry, EntryKind, Message, MessageType, SnapChunk, SnapMeta
 
 MESSAGE_BYTES_MAX: Final = 4 << 20
 ENTRIES_MAX: Final = 65_536
@@ -40,9 +32,7 @@ _CHUNK_HEADER: Final = struct.Struct("<QQHHQQIII")
 _MEMBER: Final = struct.Struct("<Q")
 _FROM_TO: Final = struct.Struct("<2xQQ")  # The sender and recipient fields of `_HEADER`.
 
-_TYPES_WITH_ENTRIES: Final = frozenset(
-    {MessageType.APPEND, MessageType.PROPOSE, MessageType.VOTE_REPLY}
-)
+_TYPES_WITH_ENTRIES: Final = frozenset({MessageType.APPEND, MessageType.PROPOSE, MessageType.VOTE_REPLY})
 _TYPES: Final = {int(kind): kind for kind in MessageType}
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
@@ -130,14 +120,11 @@ class _MessageReader:
         reject_if(count > ENTRIES_MAX, "too many entries")
         type_ = _TYPES[kind]
         reject_if(
-            bool(count) and type_ not in _TYPES_WITH_ENTRIES,
-            "entries are not allowed in this message type",
+            bool(count) and type_ not in _TYPES_WITH_ENTRIES, "entries are not allowed in this message type"
         )
         has_chunk = bool(flags & _CHUNK)
         may_have_chunk = type_ in (MessageType.SNAPSHOT, MessageType.VOTE_REPLY)
-        reject_if(
-            has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type"
-        )
+        reject_if(has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type")
         reject_if(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
         ctx = self._read_bytes(ctx_bytes)
         entries = tuple([self._read_entry() for _ in range(count)])
@@ -166,9 +153,7 @@ class _MessageReader:
         return Entry(index, term, _KINDS[kind], self._read_bytes(size))
 
     def _read_chunk(self) -> SnapChunk:
-        index, term, voters, learners, offset, total, crc, snapshot_crc, size = self._unpack(
-            _CHUNK_HEADER
-        )
+        index, term, voters, learners, offset, total, crc, snapshot_crc, size = self._unpack(_CHUNK_HEADER)
         reject_if(max(index, term, offset, total) > NUMBER_MAX, "a number out of range")
         reject_if(voters > VOTERS_MAX or learners > LEARNERS_MAX, "too many members")
         conf = ConfState(self._read_members(voters), self._read_members(learners))

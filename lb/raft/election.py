@@ -103,9 +103,7 @@ class Campaign:
         for voter in sorted(self._voters - {self._state.id, *self._votes}):
             self._request_vote(voter, self._state.commit + 1, missed_quorum=missed_quorum)
 
-    def _request_vote(
-        self, voter: int, first: int, offset: int = 0, *, missed_quorum: bool = False
-    ) -> None:
+    def _request_vote(self, voter: int, first: int, offset: int = 0, *, missed_quorum: bool = False) -> None:
         log = self._state.log
         is_pre_vote = self.role is Role.PRE_CANDIDATE
         is_paxos = self._config.election == "paxos"
@@ -164,11 +162,7 @@ class Campaign:
         if end < max(self._last_positions.values()) or end <= (log.last_term, log.last):
             return None
         before = self._voters
-        reason = (
-            follower.receive_chunk(message)
-            if message.chunk
-            else follower.copy_accepted_entries(message)
-        )
+        reason = follower.receive_chunk(message) if message.chunk else follower.copy_accepted_entries(message)
         if reason is not None:
             return reason
         if self._voters != before:

@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     import random
 
-SHORT_TIMEOUT_DIVISOR: Final = (
-    8  # The first short timeout is about election_ticks / SHORT_TIMEOUT_DIVISOR.
-)
+SHORT_TIMEOUT_DIVISOR: Final = 8  # The first short timeout is about election_ticks / SHORT_TIMEOUT_DIVISOR.
 
 
 class ElectionTimer:

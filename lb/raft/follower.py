@@ -99,8 +99,7 @@ class Follower:
         """Whether the message conflicts with an entry that is committed here."""
         log, commit = self._state.log, self._state.commit
         return log.conflicts_with(message.log_index, message.log_term) or any(
-            entry.index <= commit and log.conflicts_with(entry.index, entry.term)
-            for entry in message.entries
+            entry.index <= commit and log.conflicts_with(entry.index, entry.term) for entry in message.entries
         )
 
     def copy_accepted_entries(self, message: Message) -> DropReason | None:
@@ -187,11 +186,7 @@ class Follower:
         """Store a snapshot chunk. Once the snapshot is complete, it replaces the log."""
         state = self._state
         chunk = message.chunk
-        if (
-            chunk is None
-            or not is_valid_chunk(chunk, self._bytes_max)
-            or chunk.meta.term > message.term
-        ):
+        if chunk is None or not is_valid_chunk(chunk, self._bytes_max) or chunk.meta.term > message.term:
             return DropReason.MALFORMED
         if state.log.pending_snapshot is not None:
             return DropReason.RESTORING

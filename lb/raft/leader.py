@@ -97,9 +97,7 @@ class Leader:
 
     def _is_quorum_active(self) -> bool:
         voters = self._state.members.active.voters
-        active = sum(
-            voter == self._state.id or self._is_active(self.peers[voter]) for voter in voters
-        )
+        active = sum(voter == self._state.id or self._is_active(self.peers[voter]) for voter in voters)
         return active >= quorum_size(voters)
 
     def _send_heartbeats(self) -> None:
@@ -123,9 +121,7 @@ class Leader:
         """
         entry_bytes = len(data)
         if self.transferee:
-            raise LeaderChanging(
-                "a cluster leadership transfer is in progress", "try again in a moment"
-            )
+            raise LeaderChanging("a cluster leadership transfer is in progress", "try again in a moment")
         if self._state.id not in self._state.members.active.members:
             raise LeaderChanging(
                 "the current leader is being removed from the cluster", "try again in a moment"
@@ -133,8 +129,7 @@ class Leader:
         free_bytes = self._config.uncommitted_bytes_max - self._uncommitted_bytes
         if self._uncommitted and entry_bytes > free_bytes:
             raise ProposalDropped(
-                "too many writes are waiting to be committed to the Raft log",
-                "try again in a moment",
+                "too many writes are waiting to be committed to the Raft log", "try again in a moment"
             )
         return self._append(EntryKind.NORMAL, data)
 
@@ -151,9 +146,7 @@ class Leader:
         data = change.encode()
         after = apply_conf_change(members.active, data)
         if self.transferee:
-            raise ProposalDropped(
-                "a cluster leadership transfer is in progress", "try again in a moment"
-            )
+            raise ProposalDropped("a cluster leadership transfer is in progress", "try again in a moment")
         if not self.has_committed_in_term:
             raise ProposalDropped(
                 "the cluster leader was just elected and cannot change the members yet",
@@ -165,16 +158,14 @@ class Leader:
             )
         if change.kind is MemberChange.PROMOTE and not self._is_caught_up(change.member):
             raise ProposalDropped(
-                f"member {change.member} cannot vote yet: it has not caught up with the cluster's "
-                "Raft log",
+                f"member {change.member} cannot vote yet: it has not caught up with the cluster's Raft log",
                 "try again when that member has caught up",
             )
         voters = after.voters - {state.id}
         active = sum(voter in self.peers and self._is_active(self.peers[voter]) for voter in voters)
         if active + (state.id in after.voters) < quorum_size(after.voters):
             raise ProposalDropped(
-                "the cluster would lose its quorum: too few of the remaining voting members are "
-                "reachable",
+                "the cluster would lose its quorum: too few of the remaining voting members are reachable",
                 "restore the unreachable members first",
             )
         index = self._append(EntryKind.CONF, data)
@@ -209,9 +200,7 @@ class Leader:
         self.peers = {}
         for member in sorted(state.members.active.members - {state.id}):
             self.peers[member] = known.get(member) or Progress(
-                state.log.last,
-                Inflights(config.inflight_max, config.inflight_bytes_max),
-                state.ticks,
+                state.log.last, Inflights(config.inflight_max, config.inflight_bytes_max), state.ticks
             )
         if self.transferee not in state.members.active.voters:
             self.transferee = NO_MEMBER
@@ -459,16 +448,12 @@ class Leader:
         except ProposalDropped:
             self._state.send(reply, message.frm, ctx=message.ctx, reject=True)
             return None
-        self._state.send(
-            reply, message.frm, ctx=message.ctx, log_index=index, log_term=self._state.term
-        )
+        self._state.send(reply, message.frm, ctx=message.ctx, log_index=index, log_term=self._state.term)
         return None
 
     def _on_read_index(self, message: Message) -> DropReason | None:
         if not self.reads.enqueue(ReadRequest(message.frm, message.ctx)):
-            self._state.send(
-                MessageType.READ_INDEX_REPLY, message.frm, ctx=message.ctx, reject=True
-            )
+            self._state.send(MessageType.READ_INDEX_REPLY, message.frm, ctx=message.ctx, reject=True)
         return None
 
     def confirm_reads(self) -> None:
@@ -537,9 +522,7 @@ class Leader:
         assert state.log.last_term == state.term
         assert state.log.pending_snapshot is None
         members = state.members.active.members - {state.id}
-        assert len(self.peers) == len(members), (
-            "internal error: the Raft leader's member list is stale"
-        )
+        assert len(self.peers) == len(members), "internal error: the Raft leader's member list is stale"
         assert self._uncommitted_bytes >= 0
         assert self.transferee == NO_MEMBER or self.transferee in self.peers
         for progress in self.peers.values():

@@ -106,9 +106,7 @@ class Log:
             return self._view.term(index)
         if index == self.pending_snapshot.meta.index:
             return self.pending_snapshot.meta.term
-        raise Compacted(
-            f"Raft log entry {index} is no longer available: old entries were compacted"
-        )
+        raise Compacted(f"Raft log entry {index} is no longer available: old entries were compacted")
 
     def matches(self, index: int, term: int) -> bool:
         """Whether the log has this entry. If so, all earlier ones match too (Log Matching)."""
@@ -136,9 +134,7 @@ class Log:
         if offset >= 0:
             return limit_size(self._tail[offset : hi - self._tail_first], max_bytes)
         if self.pending_snapshot is not None:
-            raise Compacted(
-                f"Raft log entry {lo} is no longer available: old entries were compacted"
-            )
+            raise Compacted(f"Raft log entry {lo} is no longer available: old entries were compacted")
         durable = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
         if lo + len(durable) < self._tail_first or hi <= self._tail_first:
             return durable
@@ -293,9 +289,7 @@ class MemoryLog:
     def put_snapshot(self, snapshot: Snapshot) -> None:
         """Store a snapshot that this member took locally, once it is durable."""
         meta = snapshot.meta
-        assert meta.index > self._snapshot.meta.index, (
-            "internal error: the new Raft snapshot is not newer"
-        )
+        assert meta.index > self._snapshot.meta.index, "internal error: the new Raft snapshot is not newer"
         assert self.term(meta.index) == meta.term
         self._snapshot = snapshot
 
@@ -311,9 +305,7 @@ class MemoryLog:
 
     def _offset_of(self, index: int) -> int:
         if index <= self._base_index:
-            raise Compacted(
-                f"Raft log entry {index} is no longer available: old entries were compacted"
-            )
+            raise Compacted(f"Raft log entry {index} is no longer available: old entries were compacted")
         if index > self.last:
             raise Unavailable(f"internal error: Raft log entry {index} does not exist yet")
         return index - self._base_index - 1

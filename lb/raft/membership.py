@@ -50,9 +50,7 @@ class BadConfChangeError(ValueError):
 def decode_conf_change(data: bytes) -> ConfChange:
     """Parse the result of `ConfChange.encode`. Raise `BadConfChangeError` if it is malformed."""
     if not _HEADER.size <= len(data) <= _HEADER.size + CONTEXT_BYTES_MAX:
-        raise BadConfChangeError(
-            "a cluster membership change in the Raft log has an invalid length"
-        )
+        raise BadConfChangeError("a cluster membership change in the Raft log has an invalid length")
     version, kind, member = _HEADER.unpack_from(data)
     if version != _FORMAT or kind not in set(MemberChange) or member == NO_MEMBER:
         raise BadConfChangeError("the Raft log entry is not a cluster membership change")
@@ -71,8 +69,7 @@ def apply_conf_change(conf: ConfState, data: bytes) -> ConfState:
         case MemberChange.PROMOTE:
             if not member <= conf.learners:
                 raise BadConfChangeError(
-                    f"cannot promote member {change.member}: it is not a learner (a non-voting "
-                    "member)"
+                    f"cannot promote member {change.member}: it is not a learner (a non-voting member)"
                 )
             after = ConfState(conf.voters | member, conf.learners - member)
         case _:
@@ -111,9 +108,7 @@ class Membership:
         for changed_at, conf in reversed(self._history):
             if changed_at <= index:
                 return conf
-        raise AssertionError(
-            f"internal error: the member list at Raft log entry {index} is no longer stored"
-        )
+        raise AssertionError(f"internal error: the member list at Raft log entry {index} is no longer stored")
 
     def can_campaign(self, member: int, commit: int) -> bool:
         """

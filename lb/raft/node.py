@@ -55,9 +55,7 @@ __all__ = ["Config", "DropReason", "Node", "Role"]
 DIVERGENT_ELECTIONS: Final = 3
 CALL_ELECTIONS_MAX: Final = 2  # Timeout of a forwarded call, in election timeouts.
 
-LEADER_MESSAGES: Final = frozenset(
-    {MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT}
-)
+LEADER_MESSAGES: Final = frozenset({MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT})
 
 VOTE_REPLIES: Final = frozenset({MessageType.VOTE_REPLY, MessageType.PRE_VOTE_REPLY})
 CALL_REPLIES: Final = frozenset({MessageType.PROPOSE_REPLY, MessageType.READ_INDEX_REPLY})
@@ -73,13 +71,7 @@ class Node:
     """One cluster member. No method blocks, and the state changes only through method calls."""
 
     def __init__(
-        self,
-        config: Config,
-        log: LogView,
-        hard: HardState,
-        conf: ConfState,
-        applied: int,
-        rng: random.Random,
+        self, config: Config, log: LogView, hard: HardState, conf: ConfState, applied: int, rng: random.Random
     ) -> None:
         """
         Start as a follower from the state recovered from disk.
@@ -139,9 +131,7 @@ class Node:
     def is_promotable(self) -> bool:
         """Whether this member may start an election."""
         state = self.state
-        return state.log.pending_snapshot is None and state.members.can_campaign(
-            self.id, self.commit
-        )
+        return state.log.pending_snapshot is None and state.members.can_campaign(self.id, self.commit)
 
     @property
     def has_lost_entries(self) -> bool:
@@ -168,9 +158,7 @@ class Node:
             conf=self.conf,
             transferee=leadership.transferee if leadership else NO_MEMBER,
             peers=leadership.status() if leadership else {},
-            dropped_messages={
-                reason.value: count for reason, count in dict(state.drop_counts).items()
-            },
+            dropped_messages={reason.value: count for reason, count in dict(state.drop_counts).items()},
         )
 
     # --- Events -------------------------------------------------------------------------------
@@ -262,9 +250,7 @@ class Node:
         try:
             index = self._leadership.propose_conf(change)
         except BadConfChangeError as error:
-            raise ProposalDropped(
-                str(error), "check the member list with `lb cluster status`"
-            ) from None
+            raise ProposalDropped(str(error), "check the member list with `lb cluster status`") from None
         self._calls.record_position(ctx, index, self.term)
         self._handle_commit_advance()
 
@@ -279,8 +265,7 @@ class Node:
         if self._leadership is not None:
             if not self._leadership.reads.enqueue(ReadRequest(self.id, ctx)):
                 raise ProposalDropped(
-                    "too many reads are waiting for a response from the Raft leader",
-                    "try again in a moment",
+                    "too many reads are waiting for a response from the Raft leader", "try again in a moment"
                 )
         else:
             call_id = self._track_forwarded(ctx, is_read=True)
@@ -359,9 +344,7 @@ class Node:
         end = self._max_applicable_index()
         if end <= self._applying_index:
             return ()
-        page = self.state.log.entries(
-            self._applying_index + 1, end + 1, self.config.apply_bytes_max
-        )
+        page = self.state.log.entries(self._applying_index + 1, end + 1, self.config.apply_bytes_max)
         self._applying_index = page[-1].index
         return tuple(page)
 
@@ -452,9 +435,7 @@ class Node:
         can_vote = free or state.vote == message.frm or message.term > state.term
         can_vote = can_vote and message.frm != self._follower.divergent_leader
         is_paxos = message.hint_index > 0
-        grant = can_vote and (
-            is_paxos or state.log.is_up_to_date(message.log_index, message.log_term)
-        )
+        grant = can_vote and (is_paxos or state.log.is_up_to_date(message.log_index, message.log_term))
         if message.type is MessageType.PRE_VOTE:
             term = message.term if grant else state.term
             state.send(MessageType.PRE_VOTE_REPLY, message.frm, term=term, reject=not grant)
@@ -469,9 +450,7 @@ class Node:
             state.vote_for(message.frm)
             self._timer.restart(self.state.ticks)
         promise = (
-            election.paxos_promise_fields(state.log, message, self.config.max_append_bytes)
-            if grant
-            else {}
+            election.paxos_promise_fields(state.log, message, self.config.max_append_bytes) if grant else {}
         )
         state.send(MessageType.VOTE_REPLY, message.frm, reject=not grant, **promise)
         return None
@@ -508,9 +487,7 @@ class Node:
         assert self._leadership is None
         self._fail_pending_calls("the leader stopped responding")
         voters = self.conf.voters
-        self.state.advance_term(
-            election.next_term(self.config.election, self.term, self.id, voters)
-        )
+        self.state.advance_term(election.next_term(self.config.election, self.term, self.id, voters))
         self.state.vote_for(self.id)
         self._enter_role(Role.CANDIDATE, NO_MEMBER)
 

@@ -52,15 +52,7 @@ class DurableProgress:
 class Outbox:
     """The outgoing messages and pending writes of one member."""
 
-    __slots__ = (
-        "_send_after",
-        "_send_now",
-        "_seq",
-        "_submitted",
-        "_writes",
-        "_writes_max",
-        "durable",
-    )
+    __slots__ = ("_send_after", "_send_now", "_seq", "_submitted", "_writes", "_writes_max", "durable")
 
     def __init__(self, hard: HardState, writes_max: int) -> None:
         self.durable = hard  # The durable state.
@@ -113,13 +105,9 @@ class Outbox:
 
     def _has_new_snapshot(self, log: Log) -> bool:
         """Whether a received snapshot has yet to be handed to the driver."""
-        return log.pending_snapshot is not None and not any(
-            write.restores for write in self._writes
-        )
+        return log.pending_snapshot is not None and not any(write.restores for write in self._writes)
 
-    def take_work(
-        self, hard: HardState, log: Log
-    ) -> tuple[tuple[Message, ...], PersistRequest | None]:
+    def take_work(self, hard: HardState, log: Log) -> tuple[tuple[Message, ...], PersistRequest | None]:
         """
         Return the messages to send now, and the next write with the messages that wait for it.
         """
@@ -141,9 +129,7 @@ class Outbox:
     def _start_write(self, hard: HardState, log: Log) -> PersistRequest:
         changed = hard if hard != self._submitted else None
         self._submitted = hard
-        return self._build_persist(
-            changed, log, restores=self._has_new_snapshot(log), must_sync=True
-        )
+        return self._build_persist(changed, log, restores=self._has_new_snapshot(log), must_sync=True)
 
     def _build_persist(
         self, hard: HardState | None, log: Log, restores: bool, must_sync: bool

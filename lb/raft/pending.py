@@ -38,23 +38,13 @@ class _ForwardedCall:
 
     def to_failure(self, reason: str) -> FailedCall:
         """Build the failure. A read has no effect, but a proposal may be in the leader's log."""
-        return FailedCall(
-            self.ctx, CallOutcome.NOT_APPLIED if self.is_read else CallOutcome.UNKNOWN, reason
-        )
+        return FailedCall(self.ctx, CallOutcome.NOT_APPLIED if self.is_read else CallOutcome.UNKNOWN, reason)
 
 
 class PendingCalls:
     """The pending calls of one member. `take_results` returns their results."""
 
-    __slots__ = (
-        "_calls_max",
-        "_failed",
-        "_forwarded",
-        "_last_id",
-        "_pending",
-        "_positions",
-        "_reads",
-    )
+    __slots__ = ("_calls_max", "_failed", "_forwarded", "_last_id", "_pending", "_positions", "_reads")
 
     def __init__(self, calls_max: int, rng: random.Random) -> None:
         self._calls_max = calls_max
@@ -62,9 +52,7 @@ class PendingCalls:
         # mistaken for the response to a new call.
         self._last_id = rng.randrange(1, FIRST_ID_MAX)
         self._forwarded: dict[int, _ForwardedCall] = {}
-        self._pending: deque[ProposalPosition] = (
-            deque()
-        )  # In the log, but not known to be committed.
+        self._pending: deque[ProposalPosition] = deque()  # In the log, but not known to be committed.
         self._reads: deque[ReadState] = deque()  # Confirmed, waiting for their index to be applied.
         self._positions: list[ProposalPosition] = []
         self._failed: list[FailedCall] = []
@@ -92,8 +80,7 @@ class PendingCalls:
         """Raise `ProposalDropped` if the limit on pending calls has been reached."""
         if len(self._forwarded) + len(self._pending) + len(self._reads) >= self._calls_max:
             raise ProposalDropped(
-                "too many calls are waiting for a response from the Raft leader",
-                "try again in a moment",
+                "too many calls are waiting for a response from the Raft leader", "try again in a moment"
             )
 
     def pop_forwarded(self, encoded_id: bytes, is_read: bool) -> bytes | None:

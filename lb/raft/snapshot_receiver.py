@@ -35,11 +35,7 @@ class SnapshotReceiver:
 
     def is_same_snapshot(self, chunk: SnapChunk) -> bool:
         """Whether the chunk is part of this snapshot."""
-        return (chunk.meta, chunk.total, chunk.snapshot_crc) == (
-            self.meta,
-            self.total,
-            self.snapshot_crc,
-        )
+        return (chunk.meta, chunk.total, chunk.snapshot_crc) == (self.meta, self.total, self.snapshot_crc)
 
     def is_newer_than(self, chunk: SnapChunk) -> bool:
         """Whether this snapshot is newer than the one that the chunk belongs to."""

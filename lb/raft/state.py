@@ -14,15 +14,7 @@ from typing import Any
 
 from lb.raft.log import Log, LogView
 from lb.raft.membership import Membership
-from lb.raft.messages import (
-    NO_MEMBER,
-    ConfState,
-    Entry,
-    HardState,
-    Message,
-    MessageType,
-    Snapshot,
-)
+from lb.raft.messages import NO_MEMBER, ConfState, Entry, HardState, Message, MessageType, Snapshot
 from lb.raft.outbox import Outbox
 
 
@@ -52,21 +44,9 @@ class DropReason(Enum):
 class RaftState:
     """The state of a member that survives role changes."""
 
-    __slots__ = (
-        "commit",
-        "drop_counts",
-        "id",
-        "log",
-        "members",
-        "outbox",
-        "term",
-        "ticks",
-        "vote",
-    )
+    __slots__ = ("commit", "drop_counts", "id", "log", "members", "outbox", "term", "ticks", "vote")
 
-    def __init__(
-        self, member: int, view: LogView, hard: HardState, conf: ConfState, writes_max: int
-    ) -> None:
+    def __init__(self, member: int, view: LogView, hard: HardState, conf: ConfState, writes_max: int) -> None:
         meta = view.snapshot_meta()
         self.id = member
         self.term = hard.term
@@ -126,9 +106,7 @@ class RaftState:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the log and the membership with a snapshot."""
-        assert snapshot.meta.index > self.commit, (
-            "internal error: restoring an outdated Raft snapshot"
-        )
+        assert snapshot.meta.index > self.commit, "internal error: restoring an outdated Raft snapshot"
         self.log.restore(snapshot)
         self.members.reset(snapshot.meta.index, snapshot.meta.conf)
         self.outbox.on_snapshot_restore()

@@ -51,13 +51,7 @@ from lb.registry.migration import MigrateRegistry
 from lb.registry.purges import PurgeCache
 from lb.registry.restore import restorable_parts
 from lb.registry.revision_bump import BumpRevision, bumped_revision
-from lb.registry.rollouts import (
-    EndRollout,
-    ExpireRollout,
-    ProposeRollout,
-    VoteOnRollout,
-    affected_rollout,
-)
+from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict
 from lb.registry.splits import SetSplit
 from lb.registry.state import Registry, registry_from_dict, state_hash

@@ -63,7 +63,5 @@ def _check_against_active(active: dict[str, Block], client: str, duration: float
             "run `lb client list` to see the blocked addresses and networks",
         )
     if len(active) >= BLOCKS_MAX and client not in active:
-        return Refusal(
-            RefusalCode.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached"
-        )
+        return Refusal(RefusalCode.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached")
     return None

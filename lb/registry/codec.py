@@ -64,9 +64,7 @@ def decompress(data: bytes, max_bytes: int) -> bytes:
     except zlib.error as error:
         raise ValueError(str(error)) from None
     if not unpacker.eof or unpacker.unused_data:
-        raise ValueError(
-            f"the compressed cluster data is truncated or longer than {max_bytes} bytes"
-        )
+        raise ValueError(f"the compressed cluster data is truncated or longer than {max_bytes} bytes")
     return unpacked
 
 

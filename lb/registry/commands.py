@@ -15,14 +15,7 @@ from typing import Any, ClassVar, Literal
 
 from lb.model import ElectionAlgorithm, State
 from lb.registry.serialize import JsonDict, from_dict, to_dict
-from lb.registry.values import (
-    FEATURE_LEVEL,
-    Actor,
-    BackendEntry,
-    FileBackendList,
-    Lock,
-    digest,
-)
+from lb.registry.values import FEATURE_LEVEL, Actor, BackendEntry, FileBackendList, Lock, digest
 from lb.support.fast_dataclass import dataclass
 
 IfMatch = tuple[int, ...] | Literal["*"] | None
@@ -238,8 +231,7 @@ class RaiseFeatureLevel(Command):
     def __post_init__(self) -> None:
         if self.level > FEATURE_LEVEL:
             raise ValueError(
-                f"feature level {self.level} is not supported; this version "
-                f"supports up to {FEATURE_LEVEL}"
+                f"feature level {self.level} is not supported; this version supports up to {FEATURE_LEVEL}"
             )
 
 

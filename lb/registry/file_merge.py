@@ -40,9 +40,7 @@ from lb.support.fast_dataclass import dataclass, replace
 FIELDS = ("address", "weight", "backup")  # Fields that a file can change on an existing backend.
 
 FileBackends = Mapping[str, FileBackend]
-FileChange = tuple[
-    str, FileBackend | None, FileBackend | None
-]  # (key, old file entry, new file entry)
+FileChange = tuple[str, FileBackend | None, FileBackend | None]  # (key, old file entry, new file entry)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +62,7 @@ class FileUpdate:
     stamp: ChangeStamp
 
 
-def merge_file(
-    view: AppliedConfig | None, previous: FileBackends | None, update: FileUpdate
-) -> MergeResult:
+def merge_file(view: AppliedConfig | None, previous: FileBackends | None, update: FileUpdate) -> MergeResult:
     """Merge a file's change into the view, using the rules in the module docstring."""
     backends = update.backends
     if view is None:
@@ -86,9 +82,7 @@ def merge_file(
     return _merge_per_backend(view, previous, update)
 
 
-def _merge_lagging_file(
-    view: AppliedConfig, previous: FileBackends, backends: FileBackends
-) -> MergeResult:
+def _merge_lagging_file(view: AppliedConfig, previous: FileBackends, backends: FileBackends) -> MergeResult:
     """
     Apply nothing, because other instances have already applied this change.
 
@@ -109,8 +103,7 @@ def replace_applied(view: AppliedConfig | None, update: FileUpdate) -> MergeResu
     backends = update.backends
     if view is None:
         return MergeResult(
-            tuple(diff_backends({}, backends)),
-            AppliedConfig(backends, update.stamp, update.version),
+            tuple(diff_backends({}, backends)), AppliedConfig(backends, update.stamp, update.version)
         )
     if backends == view.said:
         return MergeResult((), view)
@@ -157,9 +150,7 @@ def apply_file_change(
     return replace(entry, **updates)
 
 
-def _merge_per_backend(
-    view: AppliedConfig, previous: FileBackends, update: FileUpdate
-) -> MergeResult:
+def _merge_per_backend(view: AppliedConfig, previous: FileBackends, update: FileUpdate) -> MergeResult:
     applied: list[FileChange] = []
     stale: list[str] = []
     result = dict(view.said)

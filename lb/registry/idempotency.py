@@ -18,9 +18,7 @@ from lb.support.fast_dataclass import dataclass, replace
 RESULTS_MAX: Final = 10_000  # Number of idempotency keys retained.
 UNUSED_MAX: Final = RESULTS_MAX // 4  # Evicted results that may stay in the shared list.
 BACKEND_LENGTH_MAX: Final = 1_000  # Longest backend JSON stored with a result, in characters.
-RESULTS_PER_CHUNK: Final = (
-    256  # Results serialised per step; other threads are blocked during a step.
-)
+RESULTS_PER_CHUNK: Final = 256  # Results serialised per step; other threads are blocked during a step.
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,14 +113,10 @@ class IdempotencyCache(Mapping[str, RecordedResult]):
         so their JSON is cached.
         """
         log = self._log
-        positions = sorted(
-            range(self._start, self._end), key=lambda position: log.items[position][0]
-        )
+        positions = sorted(range(self._start, self._end), key=lambda position: log.items[position][0])
         separator = "{"
         for first in range(0, len(positions), RESULTS_PER_CHUNK):
-            yield separator + ",".join(
-                map(log.json_at, positions[first : first + RESULTS_PER_CHUNK])
-            )
+            yield separator + ",".join(map(log.json_at, positions[first : first + RESULTS_PER_CHUNK]))
             separator = ","
         yield "}" if positions else "{}"
 

@@ -34,10 +34,7 @@ class ExpiryDecision:
 
 
 def decide_expiry(
-    upstream: UpstreamEntry,
-    due: Iterable[tuple[str, int]],
-    at: float,
-    witnessed: Collection[str] = (),
+    upstream: UpstreamEntry, due: Iterable[tuple[str, int]], at: float, witnessed: Collection[str] = ()
 ) -> ExpiryDecision:
     """
     Decide what happens to the overdue leases of one upstream.

@@ -94,9 +94,7 @@ def is_reserved_lock(lock: str) -> bool:
     return _RESERVED_NAME.fullmatch(lock) is not None
 
 
-def apply_lock_command(
-    registry: Registry, command: LockCommand, term: int
-) -> tuple[Registry, Reply]:
+def apply_lock_command(registry: Registry, command: LockCommand, term: int) -> tuple[Registry, Reply]:
     """Apply a lock command. `term` is the term of its log entry."""
     match command:
         case AcquireLock():
@@ -113,14 +111,10 @@ def apply_lock_command(
 
 def _holds_or_waits(lock: Lock | None, request: str) -> bool:
     """Whether the request already holds the lock or is waiting for it."""
-    return lock is not None and any(
-        each.request == request for each in (lock.holder, *lock.waiting)
-    )
+    return lock is not None and any(each.request == request for each in (lock.holder, *lock.waiting))
 
 
-def reply_to_acquire_retry(
-    registry: Registry, command: AcquireLock, refusal: Refusal | None
-) -> Reply:
+def reply_to_acquire_retry(registry: Registry, command: AcquireLock, refusal: Refusal | None) -> Reply:
     """Reply to a retried request with its current status instead of its original result."""
     lock = registry.locks.get(command.lock)
     locks = {command.lock: lock}
@@ -145,9 +139,7 @@ def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]
         return _refuse(registry, refusal)
     if lock is None:
         if len(registry.locks) >= LOCKS_MAX:
-            refusal = Refusal(
-                RefusalCode.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached"
-            )
+            refusal = Refusal(RefusalCode.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached")
             return _refuse(registry, refusal)
         lock = Lock(requester, registry.revision + 1, command.at)
         return _commit_locks(registry, {name: lock}, Outcome.CREATED)
@@ -155,8 +147,7 @@ def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]
         return _refuse(registry, lock_held_refusal(name, lock), {name: lock})
     if len(lock.waiting) >= WAITING_MAX:
         refusal = Refusal(
-            RefusalCode.TOO_MANY,
-            f"the queue for lock {name} is full ({WAITING_MAX} waiting requests)",
+            RefusalCode.TOO_MANY, f"the queue for lock {name} is full ({WAITING_MAX} waiting requests)"
         )
         return _refuse(registry, refusal, {name: lock})
     lock = replace(lock, waiting=(*lock.waiting, replace(requester, wait=float(command.wait))))
@@ -167,15 +158,12 @@ def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]
     name, lock = command.lock, registry.locks.get(command.lock)
     if command.force and lock is None:
         return _refuse(
-            registry,
-            Refusal(RefusalCode.NOT_FOUND, f"lock {_truncate_for_error(name)} is not held"),
+            registry, Refusal(RefusalCode.NOT_FOUND, f"lock {_truncate_for_error(name)} is not held")
         )
     if not command.force and (lock is None or lock.token != command.token):
         return _refuse(registry, lock_lost_refusal(name, command.token, lock), {name: lock})
     assert lock is not None
-    return _commit_locks(
-        registry, {name: _grant_to_next(registry, lock, command.at)}, Outcome.CHANGED
-    )
+    return _commit_locks(registry, {name: _grant_to_next(registry, lock, command.at)}, Outcome.CHANGED)
 
 
 def _end_requests(registry: Registry, command: EndLocks, term: int) -> tuple[Registry, Reply]:
@@ -261,9 +249,7 @@ def _check_acquire(command: AcquireLock) -> Refusal | None:
             "renew the lock at intervals of one third of the ttl",
         )
     if type(command.wait) not in (int, float) or not 0 <= command.wait <= LOCK_WAIT_MAX_S:
-        return _invalid_refusal(
-            f"the wait for a lock must not exceed {LOCK_WAIT_MAX_S // 60} minutes"
-        )
+        return _invalid_refusal(f"the wait for a lock must not exceed {LOCK_WAIT_MAX_S // 60} minutes")
     if command.idempotency_key is None:
         return _invalid_refusal("acquiring a lock requires an idempotency key")
     return None

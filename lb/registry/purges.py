@@ -54,9 +54,7 @@ def format_purge(command: PurgeCache) -> str:
     """Describe the purge's filters in human-readable form."""
     tags = f"tag {' or '.join(command.tags)}" if command.tags else ""
     filters = {"host": command.host, "path": command.path, "route": command.route}
-    return ", ".join(
-        filter(None, (tags, *(f"{key} {text}" for key, text in filters.items() if text)))
-    )
+    return ", ".join(filter(None, (tags, *(f"{key} {text}" for key, text in filters.items() if text))))
 
 
 def check_purge(command: PurgeCache) -> Refusal | None:
@@ -68,16 +66,10 @@ def check_purge(command: PurgeCache) -> Refusal | None:
     if len(tags) > TAGS_MAX:
         return Refusal(RefusalCode.TOO_MANY, f"one purge can specify at most {TAGS_MAX} tags")
     if not all(_TAG.fullmatch(tag) and len(tag) <= TAG_LENGTH_MAX for tag in tags):
-        return Refusal(
-            RefusalCode.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters"
-        )
+        return Refusal(RefusalCode.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters")
     if path and not (_PATH.fullmatch(path) and len(path) <= PATH_LENGTH_MAX):
         detail = f"a path must begin with / and have at most {PATH_LENGTH_MAX} characters"
         return Refusal(RefusalCode.INVALID, detail)
-    if (
-        not _HOST.fullmatch(host)
-        or len(host) > HOST_LENGTH_MAX
-        or (route and not is_valid_name(route))
-    ):
+    if not _HOST.fullmatch(host) or len(host) > HOST_LENGTH_MAX or (route and not is_valid_name(route)):
         return Refusal(RefusalCode.INVALID, "the host and route must be valid names")
     return None

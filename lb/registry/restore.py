@@ -126,9 +126,7 @@ def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeS
 
 
 def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
-    return all(
-        getattr(one, name) == getattr(other, name) for name in WRITTEN_FIELDS if name != "suspect"
-    )
+    return all(getattr(one, name) == getattr(other, name) for name in WRITTEN_FIELDS if name != "suspect")
 
 
 def _parse_backup(data: Any, level: int) -> Registry:
@@ -186,7 +184,5 @@ def _check_applied_config(name: str, view: AppliedConfig) -> None:
 
 def _invalid_backup(detail: str) -> RefusalError:
     return RefusalError(
-        RefusalCode.INVALID,
-        f"invalid registry backup: {detail}",
-        "create a backup with `lb cluster backup`",
+        RefusalCode.INVALID, f"invalid registry backup: {detail}", "create a backup with `lb cluster backup`"
     )

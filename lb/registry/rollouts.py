@@ -19,12 +19,7 @@ from typing import ClassVar
 from lb.registry import file_merge
 from lb.registry.commands import ROLLOUT_ACTOR, BackendChange, Command, Outcome, RefusalCode, Reply
 from lb.registry.state import Registry
-from lb.registry.upstream_edit import (
-    RefusalError,
-    UpstreamEdit,
-    check_active_min,
-    check_size_limits,
-)
+from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import check_file_backends, is_valid_name, is_valid_text
 from lb.registry.values import (
     DIGEST_LENGTH,
@@ -160,16 +155,12 @@ def _propose(registry: Registry, command: ProposeRollout, stamp: ChangeStamp) ->
     )
 
 
-def _record_vote(
-    registry: Registry, command: VoteOnRollout, stamp: ChangeStamp
-) -> tuple[Registry, Reply]:
+def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
     """Record a vote. The first no aborts the rollout, and the last yes commits it."""
     _check_vote(command)
     rollout, voter = _require_rollout(registry, command.rollout), command.by.member
     if rollout.stage is not RolloutStage.VOTING or rollout.votes.get(voter) is not None:
-        return _unchanged_reply(
-            registry
-        )  # The rollout is already decided, or this is a duplicate vote.
+        return _unchanged_reply(registry)  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
         raise RefusalError(
             RefusalCode.INVALID,
@@ -186,9 +177,7 @@ def _record_vote(
     rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
     if command.no:
         return _save_revision(
-            registry,
-            _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.no}"),
-            stamp,
+            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.no}"), stamp
         )
     if rollout.pending_voters:
         return _save_revision(registry, rollout, stamp)
@@ -196,9 +185,7 @@ def _record_vote(
         return _commit(registry, rollout, stamp)
     except RefusalError as error:
         reason = error.refusal.detail
-        return _save_revision(
-            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
-        )
+        return _save_revision(registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp)
 
 
 def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
@@ -237,9 +224,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[R
     if before is not None:
         registry = _store_rollout(
             registry,
-            _mark_finished(
-                before, RolloutStage.REPLACED, stamp, f"superseded by rollout {rollout.id}"
-            ),
+            _mark_finished(before, RolloutStage.REPLACED, stamp, f"superseded by rollout {rollout.id}"),
         )
     return _save_revision(registry, rollout, stamp, edits)
 
@@ -273,9 +258,7 @@ def _apply_operator_action(
         case "rollback", RolloutStage.UNCONFIRMED | RolloutStage.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
         case "release", RolloutStage.ACTIVE:
-            return _save_revision(
-                registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp
-            )
+            return _save_revision(registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp)
         case _:
             action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
             state = public_name(rollout.stage)
@@ -298,18 +281,11 @@ def _expire_rollout(
         return _revert(registry, rollout, stamp, reason)
     if rollout.stage is not RolloutStage.VOTING:
         return _unchanged_reply(registry)
-    reason = (
-        f"{', '.join(rollout.pending_voters)} did not validate the config "
-        f"within {VOTE_TIMEOUT_S:g} s"
-    )
-    return _save_revision(
-        registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
-    )
+    reason = f"{', '.join(rollout.pending_voters)} did not validate the config within {VOTE_TIMEOUT_S:g} s"
+    return _save_revision(registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp)
 
 
-def _revert(
-    registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str
-) -> tuple[Registry, Reply]:
+def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str) -> tuple[Registry, Reply]:
     """
     Roll back to the previous config. It was valid before, so no vote or guard applies.
 
@@ -320,10 +296,7 @@ def _revert(
     if rollout.over and (before is None or not before.config):
         raise RefusalError(
             RefusalCode.ROLLOUT_FINISHED,
-            (
-                f"cannot roll back {describe_rollout(rollout)} because the "
-                "previous config is no longer stored"
-            ),
+            (f"cannot roll back {describe_rollout(rollout)} because the previous config is no longer stored"),
             "start a new rollout with the config that you want to restore",
         )
     edits = [
@@ -331,18 +304,14 @@ def _revert(
         for name, undo in rollout.undo.items()
         if name in registry.upstreams
     ]
-    registry = _store_rollout(
-        registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason)
-    )
+    registry = _store_rollout(registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason))
     if before is not None:
         restored = replace(before, stage=RolloutStage.ACTIVE, since=stamp, ended=None, why="")
         return _save_revision(registry, restored, stamp, edits)
     return _save_revision(registry, None, stamp, edits)
 
 
-def _undo_upstream(
-    registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp
-) -> UpstreamEdit:
+def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp) -> UpstreamEdit:
     edit = UpstreamEdit(name, registry.upstreams[name], registry.granted)
     update = file_merge.FileUpdate(backends_by_key(undo.said or ()), 0, stamp)
     merge = file_merge.replace_applied(edit.view, update)
@@ -357,9 +326,7 @@ def _undo_upstream(
     return edit
 
 
-def _restore_backend(
-    old: BackendEntry, current: BackendEntry | None, stamp: ChangeStamp
-) -> BackendEntry:
+def _restore_backend(old: BackendEntry, current: BackendEntry | None, stamp: ChangeStamp) -> BackendEntry:
     if current is None:  # The backend has been removed, and its lease with it.
         return replace(old, changed=stamp, ttl=None, suspect=False, lease=0)
     return replace(current, address=old.address, weight=old.weight, backup=old.backup)
@@ -381,18 +348,14 @@ def _check_proposal(command: ProposeRollout) -> None:
         f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds",
     )
     _require(
-        command.by.member in voters
-        and len(voters) <= VOTERS_MAX
-        and all(map(is_valid_name, voters)),
+        command.by.member in voters and len(voters) <= VOTERS_MAX and all(map(is_valid_name, voters)),
         "a rollout's voters (the instances that validate the new config) must include "
         "the instance that proposes it",
     )
 
 
 def _check_vote(command: VoteOnRollout) -> None:
-    fits = is_valid_text(command.no, REASON_LENGTH_MAX) and is_valid_text(
-        command.digest, DIGEST_LENGTH
-    )
+    fits = is_valid_text(command.no, REASON_LENGTH_MAX) and is_valid_text(command.digest, DIGEST_LENGTH)
     _require(fits, f"a reason must have at most {REASON_LENGTH_MAX} characters")
     for name, backends in command.says.upstreams.items() if command.says else ():
         _require(is_valid_name(name), "an upstream must have a valid name")
@@ -409,10 +372,7 @@ def _require(condition: bool, rule: str) -> None:
 
 
 def _save_revision(
-    registry: Registry,
-    rollout: Rollout | None,
-    stamp: ChangeStamp,
-    edits: Iterable[UpstreamEdit] = (),
+    registry: Registry, rollout: Rollout | None, stamp: ChangeStamp, edits: Iterable[UpstreamEdit] = ()
 ) -> tuple[Registry, Reply]:
     """Store the updated rollout and its backend changes in one revision."""
     changes: list[BackendChange] = []
@@ -452,9 +412,7 @@ def _prune_rollouts(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
     )
 
 
-def _mark_finished(
-    rollout: Rollout, stage: RolloutStage, stamp: ChangeStamp, reason: str
-) -> Rollout:
+def _mark_finished(rollout: Rollout, stage: RolloutStage, stamp: ChangeStamp, reason: str) -> Rollout:
     return replace(rollout, stage=stage, ended=stamp, why=reason)
 
 

@@ -124,12 +124,8 @@ def _map_values(convert: Converter) -> Converter:
 
 
 def _optional_codec(args: tuple[Any, ...], full: bool) -> Codec:
-    literals = [
-        literal for each in args if get_origin(each) is Literal for literal in get_args(each)
-    ]
-    [item_type] = [
-        each for each in args if each is not NoneType and get_origin(each) is not Literal
-    ]
+    literals = [literal for each in args if get_origin(each) is Literal for literal in get_args(each)]
+    [item_type] = [each for each in args if each is not NoneType and get_origin(each) is not Literal]
     write, read = _codec_for(item_type, full)
     return (
         write and (lambda value: None if value is None else write(value)),

@@ -34,9 +34,7 @@ def set_split(registry: Registry, command: SetSplit) -> tuple[Registry, Reply]:
     if refusal := _check_if_match(command, before) or check_shares(route, command.shares):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if before is None and len(registry.splits) >= SPLITS_MAX:
-        refusal = Refusal(
-            RefusalCode.TOO_MANY, f"the limit of {SPLITS_MAX} traffic splits has been reached"
-        )
+        refusal = Refusal(RefusalCode.TOO_MANY, f"the limit of {SPLITS_MAX} traffic splits has been reached")
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if command.shares == (before.shares if before else ()):
         etag = before.changed.revision if before else 0
@@ -69,8 +67,7 @@ def check_shares(route: str, pairs: Sequence[tuple[str, float]]) -> Refusal | No
         return Refusal(RefusalCode.INVALID, "the route and upstreams must have valid names")
     if len(set(names)) < len(names) or len(names) > SHARES_MAX:
         return Refusal(
-            RefusalCode.INVALID,
-            f"a split must list at most {SHARES_MAX} upstreams, without duplicates",
+            RefusalCode.INVALID, f"a split must list at most {SHARES_MAX} upstreams, without duplicates"
         )
     if not all(type(share) in (int, float) and 0 <= share <= 1 for share in shares):
         return Refusal(RefusalCode.INVALID, "each percentage must be from 0% to 100%")

@@ -78,8 +78,7 @@ def registry_from_dict(data: JsonDict) -> Registry:
     """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
     if (level := data.get("level", 1)) > FEATURE_LEVEL:
         raise ValueError(
-            f"the cluster state has feature level {level}, but this version "
-            f"supports up to {FEATURE_LEVEL}"
+            f"the cluster state has feature level {level}, but this version supports up to {FEATURE_LEVEL}"
         )
     return from_dict(Registry, data)
 

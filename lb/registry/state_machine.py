@@ -41,33 +41,16 @@ from lb.registry.commands import (
 )
 from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
-from lb.registry.locks import (
-    AcquireLock,
-    EndLocks,
-    ReleaseLock,
-    apply_lock_command,
-    reply_to_acquire_retry,
-)
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
 from lb.registry.migration import MigrateRegistry, apply_migration, refuse_migrated
 from lb.registry.purges import PurgeCache, purge_cache
 from lb.registry.restore import is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, reset_etags
-from lb.registry.rollouts import (
-    EndRollout,
-    ExpireRollout,
-    ProposeRollout,
-    VoteOnRollout,
-    apply_rollout,
-)
+from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, apply_rollout
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.splits import SetSplit, set_split
 from lb.registry.state import Registry
-from lb.registry.upstream_edit import (
-    RefusalError,
-    UpstreamEdit,
-    check_active_min,
-    check_size_limits,
-)
+from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import LABELS_MAX, check_command, is_valid_name
 from lb.registry.values import BackendEntry, ChangeStamp, Source, UpstreamEntry, backends_by_key
 from lb.support.fast_dataclass import replace
@@ -84,9 +67,7 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
     could succeed after its sender had given up.
     """
     if registry.moved and not isinstance(command, MigrateRegistry):
-        return registry, refuse_migrated(
-            registry
-        )  # Not recorded: it may be retried in the new store.
+        return registry, refuse_migrated(registry)  # Not recorded: it may be retried in the new store.
     if command.idempotency_key is None:
         return _apply_command(registry, command, term)
     key = command.result_key
@@ -121,9 +102,7 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal=error.refusal)
 
 
-def _apply_with_handler(
-    registry: Registry, command: Command, term: int
-) -> tuple[Registry, Reply] | None:
+def _apply_with_handler(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply] | None:
     """Apply a command that has a dedicated handler. Return None for any other command."""
     match command:
         case AcquireLock() | ReleaseLock() | EndLocks():
@@ -165,8 +144,7 @@ def _build_edit(registry: Registry, command: Command) -> UpstreamEdit:
             edit.apply_merge(file_merge.replace_applied(edit.view, update), stamp)
         case _:
             raise AssertionError(
-                "internal error: the backend registry has no handler for the command "
-                f"{command.kind}"
+                f"internal error: the backend registry has no handler for the command {command.kind}"
             )
     return edit
 
@@ -176,8 +154,7 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
     before = edit.get(key)
     if command.if_none_match and before is not None:
         raise RefusalError(
-            RefusalCode.PRECONDITION_FAILED,
-            f"backend {key} already exists in upstream {command.upstream}",
+            RefusalCode.PRECONDITION_FAILED, f"backend {key} already exists in upstream {command.upstream}"
         )
     _check_if_match(command, edit.before, key)
     address = fields.address or (before.address if before else key)
@@ -215,11 +192,7 @@ def _with_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendE
 
 
 def _edit_backend(
-    edit: UpstreamEdit,
-    key: str,
-    fields: BackendFields | None,
-    at: float,
-    duration: float | None = None,
+    edit: UpstreamEdit, key: str, fields: BackendFields | None, at: float, duration: float | None = None
 ) -> None:
     """Change an existing backend, or remove it if `fields` is None."""
     before = _require_backend(edit, key)
@@ -332,9 +305,7 @@ def _end_overrides(registry: Registry, command: EndOverrides) -> Iterator[Upstre
             entry = edit.before.backends.get(key)
             if entry is not None and entry.until == until:
                 edit.put(key, timed_changes.revert_override(entry))
-                if (
-                    not any(edit.active_backends()) and edit.reduces_active()
-                ):  # `any` usually stops early.
+                if not any(edit.active_backends()) and edit.reduces_active():  # `any` usually stops early.
                     edit.put(key, timed_changes.make_permanent(entry, entry.back))
         yield edit
 
@@ -424,9 +395,7 @@ def _check_if_match(command: Command, upstream: UpstreamEntry, key: str | None) 
         return
     if entry is not None and entry.revision in command.if_match:
         return
-    what, at = (
-        (command.upstream, upstream.revision) if entry is None else (entry.key, entry.revision)
-    )
+    what, at = (command.upstream, upstream.revision) if entry is None else (entry.key, entry.revision)
     raise RefusalError(
         RefusalCode.PRECONDITION_FAILED,
         f"{what} does not match the expected revision; its current revision is {at}",
@@ -467,8 +436,7 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     if command.named_by:
         raise RefusalError(
             RefusalCode.UPSTREAM_IN_USE,
-            f"upstream {command.upstream} is still used by the config of "
-            f"{', '.join(command.named_by)}",
+            f"upstream {command.upstream} is still used by the config of {', '.join(command.named_by)}",
             "remove the upstream from the config file of each listed instance, and reload first",
         )
     _check_if_match(command, upstream, None)

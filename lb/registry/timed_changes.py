@@ -98,9 +98,7 @@ class OverrideTimers:
         self, overrides: Iterable[Override], now: float, wall: float
     ) -> tuple[Override, ...]:
         """Return up to `DUE_MAX` expired overrides. `wall` is the wall-clock time in seconds."""
-        return tuple(
-            islice((each for each in overrides if self._is_expired(each, now, wall)), DUE_MAX)
-        )
+        return tuple(islice((each for each in overrides if self._is_expired(each, now, wall)), DUE_MAX))
 
     def _is_expired(self, override: Override, now: float, wall: float) -> bool:
         name, key, until = override

@@ -52,9 +52,7 @@ DUE_MAX = 10_000
 LOCK_EXPIRIES_MAX = 1_000  # Locks per command.
 
 ItemT = TypeVar("ItemT", bound=tuple[object, ...])
-TimedItems = Iterable[
-    tuple[ItemT, float, float]
-]  # (item, seconds after a renewal, initial seconds)
+TimedItems = Iterable[tuple[ItemT, float, float]]  # (item, seconds after a renewal, initial seconds)
 LockTimerKey = tuple[str, str, int]  # (lock name, request, fencing token or 0 while waiting)
 
 
@@ -75,9 +73,7 @@ class TimerSet(Generic[ItemT]):
 
     def extend_all(self, items: TimedItems[ItemT], now: float) -> None:
         """Restart all timers, except for items whose expiry has been proposed."""
-        self.deadlines |= {
-            item: now + duration for item, duration, _ in items if item not in self.proposed
-        }
+        self.deadlines |= {item: now + duration for item, duration, _ in items if item not in self.proposed}
 
     def sync_items(self, items: TimedItems[ItemT], now: float) -> set[ItemT]:
         """Track exactly the given items, keeping existing deadlines. Return the new items."""
@@ -102,9 +98,7 @@ class TimerSet(Generic[ItemT]):
 
     def expired_items(self, now: float) -> list[ItemT]:
         """Return the expired items."""
-        return (
-            [item for item, end in self.deadlines.items() if end <= now] if self.is_due(now) else []
-        )
+        return [item for item, end in self.deadlines.items() if end <= now] if self.is_due(now) else []
 
     def mark_proposed(self, items: Iterable[ItemT], now: float) -> None:
         """Mark the items' expiry as proposed, which prevents further renewals."""
@@ -209,9 +203,7 @@ class LeaderTimers:
             self.sync_timers(registry, now)
         return self.term != 0 and any(clock.is_due(now) for clock in clocks)
 
-    def expiry_commands(
-        self, registry: Registry, now: float, member: str, at: float
-    ) -> Iterator[Command]:
+    def expiry_commands(self, registry: Registry, now: float, member: str, at: float) -> Iterator[Command]:
         """
         Yield the expiry commands that are due. `member` is this member's name.
 
@@ -239,9 +231,7 @@ class LeaderTimers:
                 witnessed.append((upstream, key))
             self._leases.deadlines[item] = now + ttl  # If the guard retains it, try again then.
         by = Actor(member=member, source="lease")
-        return ExpireLeases(
-            by=by, at=at, term=self.term, due=tuple(due), witnessed=tuple(witnessed)
-        )
+        return ExpireLeases(by=by, at=at, term=self.term, due=tuple(due), witnessed=tuple(witnessed))
 
     def expire_locks(self, now: float, member: str, at: float) -> EndLocks | None:
         """Return the command that ends expired locks and lock waits, or None."""

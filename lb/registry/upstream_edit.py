@@ -136,17 +136,13 @@ class UpstreamEdit:
             return None if old is None else BackendChange(key, "removed")
         if old is None:
             return BackendChange(key, "added")
-        fields = tuple(
-            name for name in WRITTEN_FIELDS if getattr(old, name) != getattr(entry, name)
-        )
+        fields = tuple(name for name in WRITTEN_FIELDS if getattr(old, name) != getattr(entry, name))
         return BackendChange(key, "changed", fields) if fields else None
 
     def build(self, changes: tuple[BackendChange, ...], stamp: ChangeStamp) -> UpstreamEntry:
         """Build the new upstream with `stamp` on its changes. Return `before` if there are none."""
         before, view = self.before, self.view
-        touched = {
-            key: entry for key, entry in self._touched.items() if entry != before.backends.get(key)
-        }
+        touched = {key: entry for key, entry in self._touched.items() if entry != before.backends.get(key)}
         for change in changes:
             entry = touched[change.key]
             if entry is not None:
@@ -198,9 +194,7 @@ def check_active_min(edit: UpstreamEdit, active_min: float) -> None:
     """
     if not edit.reduces_active():
         return
-    hint = (
-        "add or enable other backends first, or retry with --force (?force=true in the admin API)"
-    )
+    hint = "add or enable other backends first, or retry with --force (?force=true in the admin API)"
     if not any(edit.active_backends()):
         raise RefusalError(
             RefusalCode.WOULD_EMPTY, f"{edit.name} would be left without an active backend", hint

@@ -65,9 +65,7 @@ def check_command(command: Command) -> Refusal | None:
             extra_problem = (
                 _check_put(command) if isinstance(command, PutBackend) else _check_duration(command)
             )
-            return _first_refusal(
-                _check_key(command.key), _check_fields(command.fields), extra_problem
-            )
+            return _first_refusal(_check_key(command.key), _check_fields(command.fields), extra_problem)
         case RemoveBackend() | RenewLease():
             return _check_key(command.key)
         case PatchUpstream():
@@ -103,9 +101,7 @@ def check_entry(entry: BackendEntry) -> Refusal | None:
         or not are_valid_networks(entry.networks or ())
     ):
         return _invalid_refusal(f"{_truncate_for_error(entry.key)} has a field of the wrong type")
-    fields = BackendFields(
-        address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl
-    )
+    fields = BackendFields(address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl)
     return _first_refusal(_check_fields(fields), _check_override(entry))
 
 
@@ -130,9 +126,7 @@ def check_file_backends(backends: Iterable[FileBackend]) -> Refusal | None:
     seen: set[str] = set()
     for backend in backends:
         if backend.name is not None and not is_valid_name(backend.name):
-            return _invalid_refusal(
-                f'"{_truncate_for_error(backend.name)}" is not a valid backend name'
-            )
+            return _invalid_refusal(f'"{_truncate_for_error(backend.name)}" is not a valid backend name')
         problem = _first_refusal(check_address(backend.address), _check_weight(backend.weight))
         if problem:
             return problem
@@ -140,19 +134,14 @@ def check_file_backends(backends: Iterable[FileBackend]) -> Refusal | None:
             return _invalid_refusal(f"{backend.key} is listed twice")
         seen.add(backend.key)
     if len(seen) > BACKENDS_MAX:
-        return Refusal(
-            RefusalCode.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends"
-        )
+        return Refusal(RefusalCode.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends")
     return None
 
 
 def _is_unix(address: str) -> bool:
     path = address.removeprefix("unix:")
     return (
-        path != address
-        and path.startswith("/")
-        and "\0" not in path
-        and len(path.encode()) <= UNIX_PATH_MAX
+        path != address and path.startswith("/") and "\0" not in path and len(path.encode()) <= UNIX_PATH_MAX
     )
 
 
@@ -186,15 +175,11 @@ def _check_common(command: Command) -> Refusal | None:
         if command.upstream:
             return _invalid_refusal(f"{command.kind} does not apply to a single upstream")
     elif not is_valid_name(command.upstream):
-        return _invalid_refusal(
-            f'"{_truncate_for_error(command.upstream)}" is not a valid upstream name'
-        )
+        return _invalid_refusal(f'"{_truncate_for_error(command.upstream)}" is not a valid upstream name')
     if not is_valid_text(command.by.note, NOTE_LENGTH_MAX):
         return _invalid_refusal(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
     if key is not None and not (key and key.isascii() and is_valid_text(key, KEY_LENGTH_MAX)):
-        return _invalid_refusal(
-            f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters"
-        )
+        return _invalid_refusal(f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters")
     if not 0 <= command.active_min <= 1:
         return _invalid_refusal("active_min must be a fraction from 0 to 1")
     return None
@@ -237,9 +222,7 @@ def _check_put(command: PutBackend) -> Refusal | None:
     if None in (command.fields.labels or {}).values():
         return _invalid_refusal("a label value must be a string")
     if not are_valid_networks(command.networks or ()):
-        return _invalid_refusal(
-            "each network must be a CIDR range such as 10.0.0.0/8, or the word unix"
-        )
+        return _invalid_refusal("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
     return None
 
 
@@ -258,8 +241,7 @@ def _check_duration(command: PatchBackend) -> Refusal | None:
         return None
     if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:
         return _invalid_refusal(
-            f"a temporary change must last from {OVERRIDE_MIN_S} s to "
-            f"{OVERRIDE_MAX_S // 86400} days"
+            f"a temporary change must last from {OVERRIDE_MIN_S} s to {OVERRIDE_MAX_S // 86400} days"
         )
     if set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
         return None
@@ -270,8 +252,7 @@ def _check_ttl(ttl: float) -> Refusal | None:
     valid = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
     if not valid:
         return _invalid_refusal(
-            f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease (the "
-            "backend never expires)",
+            f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease (the backend never expires)",
             "renew the backend's registration at intervals of one third of the ttl",
         )
     return None
@@ -289,17 +270,14 @@ def _check_labels(labels: Mapping[str, str | None]) -> Refusal | None:
     for name, value in labels.items():
         if not is_valid_name(name) or not is_valid_text(value or "", LABEL_LENGTH_MAX):
             return _invalid_refusal(
-                f"a label must have a valid name and a string value of at most {LABEL_LENGTH_MAX} "
-                "characters"
+                f"a label must have a valid name and a string value of at most {LABEL_LENGTH_MAX} characters"
             )
     return None
 
 
 def _check_edits(edits: tuple[tuple[str, BackendFields | None], ...]) -> Refusal | None:
     if len(edits) > EDITS_MAX:
-        return Refusal(
-            RefusalCode.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends"
-        )
+        return Refusal(RefusalCode.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends")
     if len({key for key, _ in edits}) < len(edits):
         return _invalid_refusal("a backend is listed twice")
     for key, fields in edits:

@@ -105,9 +105,7 @@ def decode_checksummed(data: bytes) -> tuple[int, Any]:
     if parts is None:
         has_prefix = data.startswith(b'{"format":')
         raise CorruptFileError(
-            "the file is truncated or has extra data"
-            if has_prefix
-            else "the file was not written by Accord"
+            "the file is truncated or has extra data" if has_prefix else "the file was not written by Accord"
         )
     version, checksum, body = int(parts[1]), int(parts[2], 16), parts[3]
     if _checksum(version, body) != checksum:

@@ -57,17 +57,12 @@ class DataDirLock:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.release()
 
 
-def lock_data_dir(
-    path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bool = False
-) -> DataDirLock:
+def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bool = False) -> DataDirLock:
     """
     Create the directory if necessary and lock it, blocking for up to `wait` seconds.
 
@@ -138,8 +133,7 @@ def _read_stored_name(path: Path, disk: Disk) -> str | None:
         return str(body["name"])
     except (CorruptFileError, KeyError, TypeError) as error:
         raise StartError(
-            f"cannot load {path}: {error}",
-            "remove the file; the name is then taken from node.name",
+            f"cannot load {path}: {error}", "remove the file; the name is then taken from node.name"
         ) from error
 
 

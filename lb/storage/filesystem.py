@@ -137,9 +137,7 @@ def _retry_on_fd_exhaustion(call: Callable[[], T]) -> T:
             if not logged:
                 hint = "raise LimitNOFILE in the systemd unit, or the fs.file-max sysctl"
                 log.error(
-                    "the cluster log is waiting for a free file descriptor (%s): %s",
-                    error.strerror,
-                    hint,
+                    "the cluster log is waiting for a free file descriptor (%s): %s", error.strerror, hint
                 )
             logged = True
         time.sleep(FD_RETRY_S)

@@ -93,9 +93,7 @@ class _SegmentFile:
 class LogStore:
     """The log directory of one member. Use `create` or `open` to get an instance."""
 
-    def __init__(
-        self, files: FileSystem, path: str, identity: LogIdentity, sizes: PreallocSizes
-    ) -> None:
+    def __init__(self, files: FileSystem, path: str, identity: LogIdentity, sizes: PreallocSizes) -> None:
         self.path = path
         self.identity = identity
         self.full = False  # Reject proposals: the remaining space is for votes and replication.
@@ -315,9 +313,7 @@ class LogStore:
             assert self._files.exists(f"{self.path}/{snapshot_name(meta)}"), (
                 "internal error: a snapshot must be stored before the log refers to it"
             )
-            assert meta.index > self._mark.index, (
-                "internal error: the new Raft snapshot is not newer"
-            )
+            assert meta.index > self._mark.index, "internal error: the new Raft snapshot is not newer"
             self.last_index = meta.index
             for segment in self._segments:
                 segment.last_index = min(segment.last_index, meta.index)
@@ -497,8 +493,7 @@ class LogStore:
             self._lock = self._files.lock(f"{self.path}/{LOCK_FILE}")
         except BlockingIOError:
             raise StartError(
-                f"the cluster log in {self.path} is in use",
-                "stop the other instance that uses this data_dir",
+                f"the cluster log in {self.path} is in use", "stop the other instance that uses this data_dir"
             ) from None
 
     def _remove_temp_files(self) -> None:
@@ -517,8 +512,7 @@ class LogStore:
         self._intact_index = recovered.snapshot.index
         self.last_index = recovered.base_index + len(recovered.entries)
         self._segments = [
-            _SegmentFile(segment.name.rpartition("/")[2], segment.last_index)
-            for segment in found.segments
+            _SegmentFile(segment.name.rpartition("/")[2], segment.last_index) for segment in found.segments
         ]
         self._file = self._files.open(newest.name)
         self._file.preallocate(newest.header.size)
@@ -591,10 +585,7 @@ class LogStore:
 
     def _write_sync_failure_marker(self, error: OSError) -> None:
         """Try to write a marker file that tells the next startup that a sync failed."""
-        note = (
-            f"fsync failed ({error.strerror}): data that is still readable may not have reached "
-            "the disk"
-        )
+        note = f"fsync failed ({error.strerror}): data that is still readable may not have reached the disk"
         with contextlib.suppress(OSError):
             file = self._files.open(f"{self.path}/{SYNC_FAILURE_FILE}", create=True)
             file.pwrite(note.encode() + b"\n", 0)

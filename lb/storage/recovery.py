@@ -73,8 +73,7 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
             raise CorruptLog(
                 f"{path}/{snapshots[-1]}",
                 0,
-                "found a snapshot of the cluster state, but the Raft log that belongs to it is "
-                "missing",
+                "found a snapshot of the cluster state, but the Raft log that belongs to it is missing",
             )
         raise NoLogError(f"there is no Raft log in {path}")
     replay = WalReplay()
@@ -91,15 +90,12 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
     except ValueError as error:
         raise CorruptLog(last.name, last.end, str(error)) from None
     notes = [
-        f"{segment.name}: discarded an incomplete write at byte {segment.torn.offset}: "
-        f"{segment.torn.reason}"
+        f"{segment.name}: discarded an incomplete write at byte {segment.torn.offset}: {segment.torn.reason}"
         for segment in segments
         if segment.torn
     ]
     snapshot = _choose_snapshot(files, path, segments[0].header.identity, mark, replay, notes)
-    recovered = _build_recovered_state(
-        segments[0].header.identity, hard, mark, snapshot, replay, notes
-    )
+    recovered = _build_recovered_state(segments[0].header.identity, hard, mark, snapshot, replay, notes)
     return LogContents(path, segments, recovered, mark)
 
 
@@ -109,12 +105,8 @@ def read_file(files: FileSystem, path: str) -> bytes:
         return files.read(path)
     except OSError as error:
         if error.errno in (errno.EIO, errno.ENOENT):
-            raise CorruptLog(
-                path, 0, f"cannot read the cluster's Raft log: {error.strerror}"
-            ) from None
-        raise StartError(
-            f"cannot read {path}: {error.strerror}", "make it readable for this user"
-        ) from None
+            raise CorruptLog(path, 0, f"cannot read the cluster's Raft log: {error.strerror}") from None
+        raise StartError(f"cannot read {path}: {error.strerror}", "make it readable for this user") from None
 
 
 def _check_no_sync_failure(files: FileSystem, path: str, names: list[str]) -> None:
@@ -140,12 +132,7 @@ def _read_segments(files: FileSystem, path: str, names: list[str]) -> list[Segme
 
 
 def _choose_snapshot(
-    files: FileSystem,
-    path: str,
-    identity: LogIdentity,
-    mark: SnapMeta,
-    replay: WalReplay,
-    notes: list[str],
+    files: FileSystem, path: str, identity: LogIdentity, mark: SnapMeta, replay: WalReplay, notes: list[str]
 ) -> Snapshot | None:
     """Read the marked snapshot or, if it is corrupt, an older one that the log continues from."""
     if mark.index == 0:

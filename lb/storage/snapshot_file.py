@@ -57,8 +57,8 @@ def decode_snapshot(name: str, data: bytes, identity: LogIdentity) -> Snapshot:
     """Parse a snapshot file. Raise `CorruptLog` if it is corrupt or is not the expected one."""
     if len(data) < _HEADER.size:
         raise CorruptLog(name, len(data), "the header of the cluster state snapshot is truncated")
-    magic, version, kind, cluster, member, index, term, voters, learners, length, crc = (
-        _HEADER.unpack_from(data)
+    magic, version, kind, cluster, member, index, term, voters, learners, length, crc = _HEADER.unpack_from(
+        data
     )
     start = _HEADER.size + 8 * (voters + learners)
     if magic != SNAPSHOT_MAGIC:
@@ -76,21 +76,14 @@ def decode_snapshot(name: str, data: bytes, identity: LogIdentity) -> Snapshot:
     meta = SnapMeta(index, term, ConfState(frozenset(ids[:voters]), frozenset(ids[voters:])))
     if LogIdentity(cluster, member) != identity or snapshot_name(meta) != name.rpartition("/")[2]:
         raise CorruptLog(
-            name,
-            0,
-            "the cluster state snapshot does not match its file name or its position in the Raft "
-            "log",
+            name, 0, "the cluster state snapshot does not match its file name or its position in the Raft log"
         )
     start += _CRC.size
     body = data[start:]
     if len(body) != length:
         raise CorruptLog(
-            name,
-            len(data),
-            f"the cluster state snapshot holds {len(body)} bytes instead of {length}",
+            name, len(data), f"the cluster state snapshot holds {len(body)} bytes instead of {length}"
         )
     if checksum(body) != crc:
-        raise CorruptLog(
-            name, start, "the cluster state snapshot is corrupt: data checksum mismatch"
-        )
+        raise CorruptLog(name, start, "the cluster state snapshot is corrupt: data checksum mismatch")
     return Snapshot(meta, body)

@@ -84,9 +84,7 @@ class StorageThread:
         self._write_started_at = math.inf  # Monotonic start time of the write in progress.
         self.waiting_for_space = False  # The disk is full and the reserve is used up.
         self._logged_problem = ""  # The disk problem that was last logged.
-        self._writer = threading.Thread(
-            target=self._run_guarded, args=(self._write_loop,), name="storage"
-        )
+        self._writer = threading.Thread(target=self._run_guarded, args=(self._write_loop,), name="storage")
         self._snapshotter = threading.Thread(
             target=self._run_guarded, args=(self._snapshot_loop,), name="snapshots"
         )
@@ -249,9 +247,7 @@ class StorageThread:
                 # The call that ended this batch was put back, and it may be the one that frees
                 # space.
                 put_back = bool(self._backlog) and callable(self._backlog[0])
-                other = (
-                    self._dequeue() if put_back else self._queue.get(timeout=SPACE_CHECK_INTERVAL_S)
-                )
+                other = self._dequeue() if put_back else self._queue.get(timeout=SPACE_CHECK_INTERVAL_S)
                 if callable(other):
                     other()
                 else:

@@ -207,9 +207,7 @@ def encode_records(records: Iterable[Record]) -> bytes:
     return b"".join(parts)
 
 
-def encode_frame(
-    salt: int, previous: ChainLink, records: Sequence[Record]
-) -> tuple[bytes, ChainLink]:
+def encode_frame(salt: int, previous: ChainLink, records: Sequence[Record]) -> tuple[bytes, ChainLink]:
     """Encode the frame that follows `previous`. Return its bytes and the link for the next one."""
     body = encode_records(records)
     first = next((record.index for record in records if isinstance(record, Entry)), 0)
@@ -286,37 +284,27 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
     sector = data[:SECTOR]
     if len(sector) < SECTOR:
         raise CorruptLog(name, len(sector), "the header of the Raft log file is truncated")
-    magic, version, kind, size, cluster, member, number, seq, first, crc = _SEGMENT.unpack_from(
-        sector
-    )
+    magic, version, kind, size, cluster, member, number, seq, first, crc = _SEGMENT.unpack_from(sector)
     if magic != SEGMENT_MAGIC:
         raise CorruptLog(name, 0, "the file is not a Raft log file")
     if version != FORMAT or kind != CRC32C:
         raise CorruptLog(
             name,
             8,
-            (
-                f"the Raft log file has format {version}.{kind}, but this "
-                f"version reads {FORMAT}.{CRC32C}"
-            ),
+            (f"the Raft log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}"),
         )
-    header = SegmentHeader(
-        LogIdentity(cluster, member), number, size, first, ChainLink(seq - 1, crc)
-    )
+    header = SegmentHeader(LogIdentity(cluster, member), number, size, first, ChainLink(seq - 1, crc))
     if seq == 0 or header.encode() != sector:
         raise CorruptLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
         raise CorruptLog(
             name,
             0,
-            "the Raft log file has the wrong name: the header identifies the file as segment "
-            f"{number}",
+            f"the Raft log file has the wrong name: the header identifies the file as segment {number}",
         )
     if len(data) > size:
         raise CorruptLog(
-            name,
-            size,
-            f"the Raft log file is corrupt: it is larger than its original size of {size} bytes",
+            name, size, f"the Raft log file is corrupt: it is larger than its original size of {size} bytes"
         )
     return header
 
@@ -325,14 +313,10 @@ def _check_segment_order(segment: Segment, previous: Segment) -> None:
     header, name = segment.header, segment.name
     if header.identity != previous.header.identity:
         raise CorruptLog(
-            name,
-            0,
-            "the Raft log file belongs to a different member or cluster than the previous file",
+            name, 0, "the Raft log file belongs to a different member or cluster than the previous file"
         )
     if header.number != previous.header.number + 1:
-        raise CorruptLog(
-            name, 0, f"a Raft log file is missing: segment {previous.header.number + 1}"
-        )
+        raise CorruptLog(name, 0, f"a Raft log file is missing: segment {previous.header.number + 1}")
     if header.previous != previous.link:
         raise CorruptLog(
             previous.name,
@@ -361,9 +345,7 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | TornWrite |
         return TornWrite(offset, len(data), "the frame header is truncated")
     header = _read_frame_header(sector, salt)
     if header is None:
-        raise CorruptLog(
-            segment.name, offset, "a Raft log record is corrupt: frame header checksum mismatch"
-        )
+        raise CorruptLog(segment.name, offset, "a Raft log record is corrupt: frame header checksum mismatch")
     if (header.seq, header.previous_crc) != (previous.seq + 1, previous.crc):
         raise CorruptLog(
             segment.name,
@@ -380,18 +362,14 @@ def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -
     stop = offset + round_up_to_sector(FRAME_HEADER_BYTES + header.length)
     if stop > segment.header.size:
         raise CorruptLog(
-            segment.name,
-            offset,
-            "a stored record (frame) extends past the end of the Raft log file",
+            segment.name, offset, "a stored record (frame) extends past the end of the Raft log file"
         )
     if stop > len(data):
         return TornWrite(offset, len(data), "the frame is truncated")
     body = data[offset + FRAME_HEADER_BYTES : stop]
     if checksum(body, salt) != header.body_crc:
         if _count_zero_sectors(data[offset:stop]) <= header.zero_sectors:
-            raise CorruptLog(
-                segment.name, offset, "a Raft log record is corrupt: frame checksum mismatch"
-            )
+            raise CorruptLog(segment.name, offset, "a Raft log record is corrupt: frame checksum mismatch")
         return _confirm_torn_write(
             segment,
             data,
@@ -408,9 +386,7 @@ def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -
     return Frame(header.seq, offset, stop - offset, header.crc, records)
 
 
-def _confirm_torn_write(
-    segment: Segment, data: bytes, salt: int, stop: int, reason: str
-) -> TornWrite:
+def _confirm_torn_write(segment: Segment, data: bytes, salt: int, stop: int, reason: str) -> TornWrite:
     """Report a torn frame, or raise `CorruptLog` if a later frame proves it was once durable."""
     for at in range(stop, len(data), SECTOR):
         header = _read_frame_header(data[at : at + SECTOR], salt)
@@ -457,9 +433,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             _, index, term, entry_kind, length = _ENTRY.unpack_from(body, at)
             at += _ENTRY.size
             if at + length > len(body):
-                raise ValueError(
-                    f"Raft log entry {index} is longer than the record that contains it"
-                )
+                raise ValueError(f"Raft log entry {index} is longer than the record that contains it")
             yield Entry(index, term, EntryKind(entry_kind), body[at : at + length])
             at += length
         elif kind == 3:
@@ -503,9 +477,7 @@ class WalReplay:
 
     def _apply_hard_state(self, hard: HardState) -> None:
         if self.hard is not None and hard.term < self.hard.term:
-            raise ValueError(
-                f"the Raft log is out of order: term {hard.term} follows term {self.hard.term}"
-            )
+            raise ValueError(f"the Raft log is out of order: term {hard.term} follows term {self.hard.term}")
         self.hard = hard
 
     def _apply_entry(self, entry: Entry, index: int) -> None:
@@ -527,13 +499,10 @@ class WalReplay:
         if self.entries:
             if self.entries[0].index > mark.index + 1:
                 raise ValueError(
-                    f"the Raft log is missing entries {mark.index + 1} to "
-                    f"{self.entries[0].index - 1}"
+                    f"the Raft log is missing entries {mark.index + 1} to {self.entries[0].index - 1}"
                 )
             last = max(last, self.entries[-1].index)
         if self.hard.commit > last:
-            raise ValueError(
-                f"the Raft log ends at entry {last}, but entry {self.hard.commit} was committed"
-            )
+            raise ValueError(f"the Raft log ends at entry {last}, but entry {self.hard.commit} was committed")
         commit = max(self.hard.commit, mark.index)
         return HardState(self.hard.term, self.hard.vote, commit), mark

@@ -192,8 +192,7 @@ class Supervisor:
                 self._service.notify_ready(self._workers.format_status())
                 for address in self._instance.sockets.unused_activated():
                     log.warning(
-                        "socket %s from the service manager matches no address in the config",
-                        address,
+                        "socket %s from the service manager matches no address in the config", address
                     )
 
     def on_reload_start(self) -> None:
@@ -203,9 +202,7 @@ class Supervisor:
     def on_reload_end(self, error: str) -> None:
         """Notify the service manager that a reload ended. We are ready even if it failed."""
         status = self._workers.format_status()
-        self._service.notify_ready(
-            f"{status}; the last reload failed: {error}" if error else status
-        )
+        self._service.notify_ready(f"{status}; the last reload failed: {error}" if error else status)
 
     def on_takeover_failure(self, reason: str) -> None:
         """Abandon an upgrade in progress, leaving the instance to the old supervisor."""
@@ -253,9 +250,7 @@ class Supervisor:
         )
         child.kill()
         if not any(worker.is_serving for worker in self._instance.workers()):
-            self._upgrader.start(
-                "no worker is serving, and the running build is no longer installed"
-            )
+            self._upgrader.start("no worker is serving, and the running build is no longer installed")
         return True
 
 

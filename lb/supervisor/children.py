@@ -104,12 +104,7 @@ class Child:
             raise
         RUNNING_PIDS.add(self._process.pid)
         self.loop.add_reader(self._pidfd, self._reap)
-        self.channel = Channel(
-            ours,
-            self.loop,
-            self._on_channel_message,
-            self._on_channel_closed,
-        )
+        self.channel = Channel(ours, self.loop, self._on_channel_message, self._on_channel_closed)
 
     @property
     def is_initialized(self) -> bool:
@@ -146,9 +141,7 @@ class Child:
 
     def _on_channel_message(self, message: Message, fds: list[int]) -> None:
         if self.stage is ChildStage.STARTED:
-            self.heartbeat_at = (
-                self.loop.time()
-            )  # Startup may be slow, so heartbeats count from now.
+            self.heartbeat_at = self.loop.time()  # Startup may be slow, so heartbeats count from now.
         self._on_message(self, message, fds)
 
     def _on_channel_closed(self) -> None:
@@ -178,9 +171,7 @@ def find_hung_children(children: Sequence[Child], sender: Child, now: float) -> 
         for each in children:
             each.heartbeat_at = now
     return [
-        each
-        for each in children
-        if each.is_initialized and now - each.heartbeat_at > HEARTBEAT_TIMEOUT_S
+        each for each in children if each.is_initialized and now - each.heartbeat_at > HEARTBEAT_TIMEOUT_S
     ]
 
 
@@ -188,10 +179,7 @@ def spawn_module(args: list[str], fd: int) -> Process:
     """Execute `python -m` with `args`, using our own package. The child inherits `fd`."""
     with block_signals():
         return subprocess.Popen(
-            [sys.executable, "-m", *args],
-            pass_fds=[fd],
-            stdin=subprocess.DEVNULL,
-            env=child_environment(),
+            [sys.executable, "-m", *args], pass_fds=[fd], stdin=subprocess.DEVNULL, env=child_environment()
         )
 
 
@@ -259,9 +247,7 @@ def first_spawn_error(error: OSError) -> StartError:
     return StartError(f"cannot start a process: {error_reason(error)}", hint)
 
 
-def retry_spawn_later(
-    loop: asyncio.AbstractEventLoop, start: Callable[[], None], error: OSError
-) -> None:
+def retry_spawn_later(loop: asyncio.AbstractEventLoop, start: Callable[[], None], error: OSError) -> None:
     """Log that processes or file descriptors are exhausted, and schedule a retry."""
     reason = error_reason(error)
     log.error("cannot start a process: %s; retrying in %g s", reason, SPAWN_RETRY_S)

@@ -37,9 +37,7 @@ TASKS_MAX = 256  # concurrent bind requests; the controller sends one at a time
 class ControllerManager:
     """Manages the controller process and handles its messages."""
 
-    def __init__(
-        self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor
-    ) -> None:
+    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor) -> None:
         self._instance = instance
         self._workers = workers
         self._supervisor = supervisor
@@ -118,9 +116,7 @@ class ControllerManager:
         """Whether a reload is pending because no controller was available."""
         return self._reload_pending
 
-    def hand_over(
-        self, on_released: Callable[[], None], seconds: float = HANDOVER_TIMEOUT_S
-    ) -> None:
+    def hand_over(self, on_released: Callable[[], None], seconds: float = HANDOVER_TIMEOUT_S) -> None:
         """
         Make the controller release everything, suspend restarts, and then call `on_released`.
 
@@ -237,9 +233,7 @@ class ControllerManager:
         memories += [(-1 - number, fd) for number, fd in enumerate(self._instance.retired_metrics)]
         for start in range(0, len(memories), channel.MESSAGE_FDS_MAX):
             batch = memories[start : start + channel.MESSAGE_FDS_MAX]
-            controller.channel.send(
-                "metrics", [fd for _, fd in batch], slots=[number for number, _ in batch]
-            )
+            controller.channel.send("metrics", [fd for _, fd in batch], slots=[number for number, _ in batch])
 
     # Messages from the controller
 
@@ -287,10 +281,7 @@ class ControllerManager:
         instance.log = message["log"]
         daemon_log.apply_settings(message["log"])
         self._supervisor.forward_change(
-            "settings",
-            grace=instance.grace,
-            drain=instance.drain,
-            log=instance.log,
+            "settings", grace=instance.grace, drain=instance.drain, log=instance.log
         )
         if not instance.slots:
             # The worker count changes only in an upgrade, because each slot has its own sockets.
@@ -300,9 +291,7 @@ class ControllerManager:
         self._workers.send_settings()
 
     def _on_bind(self, child: Child, message: Message, _: list[int]) -> None:
-        assert len(self._tasks) < TASKS_MAX, (
-            "internal error: too many controller requests are pending"
-        )
+        assert len(self._tasks) < TASKS_MAX, "internal error: too many controller requests are pending"
         task = self._instance.loop.create_task(self._bind(child, message))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

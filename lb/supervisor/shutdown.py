@@ -24,9 +24,7 @@ SHUTDOWN_MARGIN_S = 10.0  # allowance for shutdown in addition to `grace` and `d
 class Shutdown:
     """Moves the instance through the shutdown phases."""
 
-    def __init__(
-        self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor
-    ) -> None:
+    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor) -> None:
         self._instance = instance
         self._workers = workers
         self._supervisor = supervisor
@@ -53,8 +51,7 @@ class Shutdown:
                 instance.predecessor_until = min(instance.predecessor_until, until)
         if remaining := self._predecessor_drain_left():
             log.info(
-                "shutting down: waiting up to %.0f s for the old worker processes of the last "
-                "upgrade",
+                "shutting down: waiting up to %.0f s for the old worker processes of the last upgrade",
                 remaining,
             )
         seconds = instance.grace + instance.drain + remaining

@@ -185,11 +185,7 @@ class ListenSockets:
         """
         if addr.family == socket.AF_UNIX:
             return False
-        addrs = [
-            parse_listen_address(address)
-            for address, bound in self.bound.items()
-            if not bound.shared
-        ]
+        addrs = [parse_listen_address(address) for address, bound in self.bound.items() if not bound.shared]
         ours = [each for each in addrs if each.sockaddr[1] == addr.sockaddr[1]]
         return bool(ours) and any(map(_is_wildcard, (*ours, addr)))
 

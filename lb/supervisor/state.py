@@ -64,17 +64,13 @@ class InstanceState:
     drain: float = DEFAULT_DRAIN_S
     log: dict[str, str] | None = None  # the `[log]` settings, for children started later
     probed_at: float = float("-inf")  # event loop time of the last readiness probe
-    retired_metrics: list[int] = field(
-        default_factory=list
-    )  # metrics memory from before an upgrade
+    retired_metrics: list[int] = field(default_factory=list)  # metrics memory from before an upgrade
     new_supervisor: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
     upgrade: dict[str, object] | None = None  # error and time of the last failed upgrade
     stay_alive: bool = False  # The first process must stay alive until its last successor exits.
     managed: bool = False  # A service manager kills all processes when we exit, even a predecessor.
     predecessor_until: float | None = None  # the old supervisor's drain deadline, while it drains
-    controller_standby: bool = (
-        False  # Another supervisor's controller is active, so ours must wait.
-    )
+    controller_standby: bool = False  # Another supervisor's controller is active, so ours must wait.
 
     def workers(self) -> list[Child]:
         return [slot.worker for slot in self.slots if slot.worker is not None]

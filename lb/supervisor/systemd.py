@@ -58,9 +58,7 @@ class ServiceManager:
     def notify_stopping(self, seconds: float) -> None:
         """Report a shutdown, and ask for `seconds` regardless of `TimeoutStopSec`."""
         extension = f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}"
-        self._notify(
-            "STOPPING=1", _status_line("shutting down: finishing in-flight requests"), extension
-        )
+        self._notify("STOPPING=1", _status_line("shutting down: finishing in-flight requests"), extension)
 
     def notify_main_pid(self, pid: int) -> None:
         """Report the new main PID. Call this while we are still the main process."""
@@ -130,13 +128,9 @@ def activated_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, sock
         sock.set_inheritable(False)
         sock.setblocking(False)
         name = named[index] if index < len(named) else "unknown"
-        if sock.type == socket.SOCK_STREAM and sock.getsockopt(
-            socket.SOL_SOCKET, socket.SO_ACCEPTCONN
-        ):
+        if sock.type == socket.SOCK_STREAM and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             activated.append((name, sock))
         else:
-            log.warning(
-                "ignoring socket %s from the service manager: it is not a listening socket", name
-            )
+            log.warning("ignoring socket %s from the service manager: it is not a listening socket", name)
             sock.close()
     return activated

@@ -135,8 +135,7 @@ class Takeover:
             return
         free = self._free
         instance.slots = [
-            WorkerSlot(number, free.pop() if free else None)
-            for number in range(instance.sockets.slots)
+            WorkerSlot(number, free.pop() if free else None) for number in range(instance.sockets.slots)
         ]
         instance.retired_metrics = [*self._current, *free]
         self._stage = TakeoverStage.STARTING
@@ -199,8 +198,7 @@ class Takeover:
             self._on_drained({}, [])
         elif self._stage is not TakeoverStage.RECEIVING:
             log.warning(
-                "upgrade: the previous supervisor exited, so this process has taken over the "
-                "instance"
+                "upgrade: the previous supervisor exited, so this process has taken over the instance"
             )
             self._on_ownership({}, [])
             self._on_drained({}, [])
@@ -224,12 +222,8 @@ class Takeover:
         self._instance.set_exit_status(0)
 
     def _roll_back(self) -> None:
-        log.warning(
-            "upgrade aborted: the new version finishes its in-flight requests and then exits"
-        )
-        self._shutdown.drain_for_handover(
-            len(self._current)
-        )  # Only we hold the sockets of any extra slots.
+        log.warning("upgrade aborted: the new version finishes its in-flight requests and then exits")
+        self._shutdown.drain_for_handover(len(self._current))  # Only we hold the sockets of any extra slots.
         self._control.hand_over(self._on_control_released, ROLLBACK_TIMEOUT_S)
 
     def _on_control_released(self) -> None:

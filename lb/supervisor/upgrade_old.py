@@ -58,20 +58,14 @@ class Upgrader:
     """Runs one upgrade at a time, and reports the result to the requester."""
 
     def __init__(
-        self,
-        instance: InstanceState,
-        control: ControllerManager,
-        shutdown: Shutdown,
-        service: ServiceManager,
+        self, instance: InstanceState, control: ControllerManager, shutdown: Shutdown, service: ServiceManager
     ) -> None:
         self._instance = instance
         self._control = control
         self._shutdown = shutdown
         self._service = service
         self._step = UpgradeStep.NONE
-        self._request_ids: list[
-            int
-        ] = []  # IDs of the controller's requests that still need a reply
+        self._request_ids: list[int] = []  # IDs of the controller's requests that still need a reply
         self._timer: asyncio.TimerHandle | None = None
         self._preflight: asyncio.Task[None] | None = None
         self._successor: Child | None = None  # the new supervisor, once `yours` is sent
@@ -115,13 +109,10 @@ class Upgrader:
         if self._instance.predecessor_until is not None:
             left = max(1, ceil(self._instance.predecessor_until - self._instance.loop.time()))
             return (
-                f"the previous version is still draining its clients for up to {left} s; try "
-                "again after that"
+                f"the previous version is still draining its clients for up to {left} s; try again after that"
             )
         if self._instance.new_supervisor is not None:
-            return (
-                "the last upgrade attempt is still draining its connections; try again in a moment"
-            )
+            return "the last upgrade attempt is still draining its connections; try again in a moment"
         return ""
 
     async def _run_preflight(self) -> None:
@@ -162,11 +153,7 @@ class Upgrader:
     # The new supervisor
 
     def _start_new_supervisor(self, build: str) -> None:
-        same = (
-            ", the same as the running build"
-            if build == BUILD_ID
-            else f", replacing build {BUILD_ID}"
-        )
+        same = ", the same as the running build" if build == BUILD_ID else f", replacing build {BUILD_ID}"
         log.info("upgrade: starting build %s%s", build, same)
         self._step = UpgradeStep.STARTING
         try:
@@ -180,8 +167,7 @@ class Upgrader:
             self._fail(f"cannot start a process: {error.strerror}")
             return
         self._set_timeout(
-            WORKERS_TIMEOUT_S,
-            f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s",
+            WORKERS_TIMEOUT_S, f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s"
         )
 
     def _set_timeout(self, seconds: float, error: str) -> None:
@@ -214,9 +200,7 @@ class Upgrader:
                 self._adopt_successor(child, message["pid"], fds[0])
             case kind, step:
                 log.warning(
-                    "upgrade: unexpected message %r from the new supervisor in state %s",
-                    kind,
-                    step.value,
+                    "upgrade: unexpected message %r from the new supervisor in state %s", kind, step.value
                 )
 
     def _send_state(self, child: Child, hello: Message) -> None:
@@ -239,9 +223,7 @@ class Upgrader:
             workers=self._worker_count,
             stays=instance.stay_alive,
         )
-        for entries, fds in socket_batches(
-            instance.sockets, instance.sockets.bound, with_activated=True
-        ):
+        for entries, fds in socket_batches(instance.sockets, instance.sockets.bound, with_activated=True):
             child.channel.send("sockets", fds, entries=entries)
         self._send_metrics_fds(child, "current", [slot.metrics for slot in instance.slots])
         self._send_metrics_fds(child, "retired", instance.retired_metrics)
@@ -279,9 +261,7 @@ class Upgrader:
             return
         self._step = UpgradeStep.WAITING
         child_process.channel.send("control", disk_failed=self._control.disk_failed)
-        self._set_timeout(
-            READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
-        )
+        self._set_timeout(READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s")
 
     def _complete_upgrade(self, child: Child) -> None:
         self._cancel_timeout()
@@ -323,9 +303,7 @@ class Upgrader:
         child_process.channel.send("abort")
         # Let it drain its requests, unless we are waiting for the data_dir.
         timeout = ABORT_TIMEOUT_S if handed_over else self._instance.drain + ABORT_DRAIN_MARGIN_S
-        self._timer = self._instance.loop.call_later(
-            timeout, self._kill_after_timeout, child_process
-        )
+        self._timer = self._instance.loop.call_later(timeout, self._kill_after_timeout, child_process)
 
     def _kill_after_timeout(self, child_process: Child) -> None:
         """Kill a new supervisor that has not aborted in time. Its workers drain on their own."""
@@ -353,9 +331,7 @@ class Upgrader:
             if child is self._old_successor:  # Its successor has now been reparented to us.
                 self._old_successor = None
                 set_subreaper(False)
-                if (
-                    self._exited_successor is not None
-                ):  # If its parent reaped it, use the parent's status.
+                if self._exited_successor is not None:  # If its parent reaped it, use the parent's status.
                     self._exit_with_status_of(
                         child if self._exited_successor.status is None else self._exited_successor
                     )

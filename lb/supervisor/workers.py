@@ -91,9 +91,7 @@ class WorkerManager:
                 self._supervisor.report_workers()
                 self.announce_serving()
             case kind:
-                log.error(
-                    "%s sent an unknown message type %r to the supervisor process", child.name, kind
-                )
+                log.error("%s sent an unknown message type %r to the supervisor process", child.name, kind)
 
     def announce_serving(self) -> None:
         """Announce, only once, that all workers are serving."""
@@ -191,9 +189,7 @@ class WorkerManager:
     def kill_hung_worker(self, slot: WorkerSlot) -> None:
         """Kill an unresponsive worker, so that it is restarted."""
         if slot.worker is not None:
-            log.error(
-                "%s (pid %d) is unresponsive: replacing it", slot.worker.name, slot.worker.pid
-            )
+            log.error("%s (pid %d) is unresponsive: replacing it", slot.worker.name, slot.worker.pid)
             slot.worker.kill()
 
     # Accept queues
@@ -228,11 +224,7 @@ class WorkerManager:
         if slot.lend_timer is not None:
             slot.lend_timer.cancel()
             slot.lend_timer = None
-        if (
-            slot.serving_worker is not None
-            or slot.borrower is not None
-            or not self._per_slot_addresses()
-        ):
+        if slot.serving_worker is not None or slot.borrower is not None or not self._per_slot_addresses():
             return
         slots = self._instance.slots
         serving = [each.number for each in slots if each.serving_worker is not None]
@@ -242,9 +234,7 @@ class WorkerManager:
         borrowers = [each.borrower for each in slots]
         slot.borrower = min(serving, key=lambda number: (borrowers.count(number), number))
         log.warning(
-            "worker %d is temporarily accepting connections for worker %d",
-            slot.borrower,
-            slot.number,
+            "worker %d is temporarily accepting connections for worker %d", slot.borrower, slot.number
         )
         self._send_sockets(slot, slot.borrower, self._per_slot_addresses())
         self._supervisor.report_workers()

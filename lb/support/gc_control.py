@@ -20,9 +20,7 @@ YOUNG_COLLECTIONS_MAX: Final = 1_000  # Young collections before their survivors
 
 _lock = threading.Lock()
 _pauses: set[object] = set()
-_saved_thresholds: list[
-    tuple[int, int, int]
-] = []  # Saved thresholds, one per active `gc_young_only` block.
+_saved_thresholds: list[tuple[int, int, int]] = []  # Saved thresholds, one per active `gc_young_only` block.
 
 
 @contextmanager

@@ -35,9 +35,7 @@ def set_public_only_files(names: Iterable[str]) -> None:
 
 
 def read_regular_file(
-    name: str | os.PathLike[str],
-    bytes_max: int,
-    validate: Callable[[os.stat_result], None] | None = None,
+    name: str | os.PathLike[str], bytes_max: int, validate: Callable[[os.stat_result], None] | None = None
 ) -> bytes:
     """
     Read up to `bytes_max + 1` bytes of a file, so that the caller can detect an oversized one.
@@ -97,12 +95,7 @@ def _is_pseudo_file(fd: int, info: os.stat_result) -> bool:
 
 
 def open_beneath(
-    directory: str,
-    name: str,
-    *,
-    links: bool = False,
-    public: bool = False,
-    private: Sequence[str] = (),
+    directory: str, name: str, *, links: bool = False, public: bool = False, private: Sequence[str] = ()
 ) -> int:
     """
     Open a file under `directory` for serving to untrusted clients, and return its descriptor.
@@ -143,9 +136,7 @@ def open_beneath(
 
 def _check_servable(fd: int, real_path: str, root_path: str, private: Sequence[str]) -> None:
     info = os.fstat(fd)
-    if not _is_within(real_path, root_path) or _is_private(
-        real_path, (info.st_dev, info.st_ino), private
-    ):
+    if not _is_within(real_path, root_path) or _is_private(real_path, (info.st_dev, info.st_ino), private):
         raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
     if stat.S_ISDIR(info.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
@@ -221,10 +212,7 @@ def _is_rotated_name(name: str, original: str) -> bool:
     stem, extension = os.path.splitext(original)
     rest = name[len(stem) :]
     return bool(
-        extension
-        and name.startswith(stem)
-        and _ROTATION.match(rest)
-        and f"{extension}." in f"{rest}."
+        extension and name.startswith(stem) and _ROTATION.match(rest) and f"{extension}." in f"{rest}."
     )
 
 

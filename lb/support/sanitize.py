@@ -35,6 +35,5 @@ def to_safe_json(value: Any, indent: int | None = None) -> str:
     """Serialise to JSON, writing the characters that `sanitize` escapes as JSON escapes."""
     text = json.dumps(value, indent=indent, ensure_ascii=False)
     return "\n".join(
-        _unsafe_pattern().sub(lambda match: json.dumps(match[0])[1:-1], line)
-        for line in text.split("\n")
+        _unsafe_pattern().sub(lambda match: json.dumps(match[0])[1:-1], line) for line in text.split("\n")
     )

@@ -118,10 +118,7 @@ class JsonFormat:
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = self._fast.lines(records)
         if b"" in lines:
-            return [
-                line or self._format_escaped(record)
-                for line, record in zip(lines, records, strict=True)
-            ]
+            return [line or self._format_escaped(record) for line, record in zip(lines, records, strict=True)]
         return lines
 
     def truncated_line(self, record: Record, max_bytes: int) -> bytes:
@@ -205,8 +202,7 @@ class TextFormat:
 
 
 COMBINED = (
-    '{client} - - [{time}] "{method} {target} {protocol}" {status} {body_out} '
-    '"{referer}" "{user_agent}"'
+    '{client} - - [{time}] "{method} {target} {protocol}" {status} {body_out} "{referer}" "{user_agent}"'
 )
 HEADER_FIELDS = {"user_agent": "user-agent", "referer": "referer"}
 
@@ -229,8 +225,7 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
     for literal, name, header, conversion in parsed:
         if conversion or (header and name != "header") or (name == "header" and not header):
             raise OperatorError(
-                f'"{text}" is not a valid template: fields must be written as {{name}} or '
-                f"{{header:NAME}}",
+                f'"{text}" is not a valid template: fields must be written as {{name}} or {{header:NAME}}',
                 hint,
             )
         if name is not None and name not in TEMPLATE_FIELDS:
@@ -238,9 +233,7 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
                 raise OperatorError(rename_message(name, new), f"write {{{new}}}")
             matches = get_close_matches(name, TEMPLATE_FIELDS, 1)
             suggestion = (
-                f'did you mean "{matches[0]}"?'
-                if matches
-                else f"fields: {', '.join(TEMPLATE_FIELDS)}"
+                f'did you mean "{matches[0]}"?' if matches else f"fields: {', '.join(TEMPLATE_FIELDS)}"
             )
             raise OperatorError(f'"{name}" is not a field of the access log', suggestion)
         pieces.append((literal, name or "", (header or "").lower()))
@@ -388,22 +381,16 @@ FIELD_DESCRIPTIONS: Final = {
     "node": "Name of the instance (`node.name`).",
     "worker": "Number of the worker process that handled the request.",
     "listener": "Name of the listener that received the request.",
-    "client": (
-        "Client IP address. Behind a trusted proxy, this is the address that the proxy reports."
-    ),
+    "client": ("Client IP address. Behind a trusted proxy, this is the address that the proxy reports."),
     "method": "Request method.",
     "scheme": "`http` or `https`.",
     "host": "Host that the client requested.",
     "path": "Request path as the client sent it, without the query string.",
     "query": "Query string, without the leading `?`.",
     "proto": "HTTP version of the request: `HTTP/1.0`, `HTTP/1.1` or `HTTP/2`.",
-    "status": (
-        "Response status code, or 499 if the client disconnected before the response started."
-    ),
+    "status": ("Response status code, or 499 if the client disconnected before the response started."),
     "duration_ms": "Total duration of the request, in milliseconds.",
-    "connect_ms": (
-        "Time to connect to the backend, in milliseconds; `null` if no connection was opened."
-    ),
+    "connect_ms": ("Time to connect to the backend, in milliseconds; `null` if no connection was opened."),
     "first_byte_ms": (
         "Time from the start of the attempt to the backend's response headers, in milliseconds; "
         "`null` if no backend responded."
@@ -421,9 +408,7 @@ FIELD_DESCRIPTIONS: Final = {
     "outcome": "How the request ended; see [Outcomes](#outcomes).",
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
-    "endpoint": (
-        "Address of the last attempt. A backend with a DNS name can have several addresses."
-    ),
+    "endpoint": ("Address of the last attempt. A backend with a DNS name can have several addresses."),
     "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",
     "body_out": "Response body bytes sent to the client.",
     "protocol": "Like `proto`, but HTTP/2 is written as `HTTP/2.0`, as in nginx and Apache.",

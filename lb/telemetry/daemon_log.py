@@ -21,12 +21,7 @@ from lb.errors import OperatorError
 from lb.support.sanitize import sanitize
 from lb.telemetry.line_writer import LineWriter
 
-LEVELS = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 codecs.lookup("unicode_escape")  # Load it now: a lazy import fails if descriptors run out.
 FORMATS = ("text", "json")
 FIELDS = ("upstream", "backend", "token", "revision")  # optional fields in JSON lines
@@ -37,11 +32,7 @@ JOURNAL = {  # journald priority prefixes (sd-daemon(3))
     logging.ERROR: b"<3>",
     logging.CRITICAL: b"<2>",
 }
-TRUNCATE_LENGTHS = (
-    2_000,
-    500,
-    100,
-)  # lengths for message and traceback, tried in turn until the line fits
+TRUNCATE_LENGTHS = (2_000, 500, 100)  # lengths for message and traceback, tried in turn until the line fits
 
 
 class MultiLineMessage(tuple[tuple[str, Mapping[str, object]], ...]):
@@ -146,10 +137,7 @@ class DaemonLog(logging.Handler):
         if isinstance(record.msg, MultiLineMessage):
             return [head + sanitize(message) for message, _ in record.msg]
         more = _format_traceback(record).splitlines()
-        return [
-            head + sanitize(_format_message(record)),
-            *(f"    | {sanitize(line)}" for line in more),
-        ]
+        return [head + sanitize(_format_message(record)), *(f"    | {sanitize(line)}" for line in more)]
 
     def _format_truncated_json(
         self,
@@ -168,11 +156,7 @@ class DaemonLog(logging.Handler):
         return line
 
     def _format_json(
-        self,
-        record: logging.LogRecord,
-        message: str,
-        traceback: str,
-        extra: Mapping[str, object],
+        self, record: logging.LogRecord, message: str, traceback: str, extra: Mapping[str, object]
     ) -> bytes:
         entry: dict[str, object] = {
             "ts": _iso_timestamp(record.created),
@@ -224,8 +208,7 @@ def reopen() -> None:
         handler.reopen()
     if reason := reopen_error():
         logging.getLogger(__name__).warning(
-            "cannot reopen log %s; still writing to the rotated file, and retrying periodically",
-            reason,
+            "cannot reopen log %s; still writing to the rotated file, and retrying periodically", reason
         )
 
 

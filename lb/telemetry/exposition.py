@@ -76,9 +76,7 @@ def render_metrics(
     return "".join(lines).encode("utf-8", "replace"), f"{media}; charset=utf-8"
 
 
-def make_family(
-    name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]
-) -> RenderedFamily:
+def make_family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]) -> RenderedFamily:
     """Return a counter or gauge from `FAMILIES`. Each sample is (labels or label text, value)."""
     found = FAMILIES[name]
     rendered = [
@@ -107,8 +105,7 @@ def worker_metrics(pids: Mapping[str, int]) -> Iterator[RenderedFamily]:
     found = {slot: _process_metrics(pid) for slot, pid in pids.items()}
     for name, exported in WORKER_PROCESS_METRICS.items():
         yield make_family(
-            exported,
-            [({"worker": slot}, each[name][2]) for slot, each in found.items() if name in each],
+            exported, [({"worker": slot}, each[name][2]) for slot, each in found.items() if name in each]
         )
 
 

@@ -65,15 +65,7 @@ class RouteFragment:
 class FastJsonFormatter:
     """Formats records that have at most one attempt and no client data that needs escaping."""
 
-    __slots__ = (
-        "_clients",
-        "_fragments",
-        "_last",
-        "_listeners",
-        "_node",
-        "_redact_query",
-        "_worker",
-    )
+    __slots__ = ("_clients", "_fragments", "_last", "_listeners", "_node", "_redact_query", "_worker")
 
     def __init__(self, node: str, worker: int, *, redact_query: bool) -> None:
         self._node = node
@@ -82,9 +74,7 @@ class FastJsonFormatter:
         self._listeners: dict[str, bytes] = {}
         self._clients: dict[str, bytes] = {}
         self._fragments: dict[_FragmentKey, RouteFragment] = {}
-        self._last: dict[
-            str, RouteFragment
-        ] = {}  # by backend; most requests end like the previous one
+        self._last: dict[str, RouteFragment] = {}  # by backend; most requests end like the previous one
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return a line for each record, or b"" for a record that needs the slow path."""

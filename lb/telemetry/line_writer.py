@@ -248,8 +248,7 @@ def diagnose_log_path(path: str) -> str:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS)) from None
             if not os.access(directory, os.W_OK | os.X_OK):
                 return (
-                    f"the user that runs Accord cannot write to the directory {directory}; grant "
-                    "write access"
+                    f"the user that runs Accord cannot write to the directory {directory}; grant write access"
                 )
     except PermissionError as error:
         return f"{error.strerror}; give the user that runs Accord write access"

@@ -76,9 +76,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_request_duration_seconds": _histogram(
         "route upstream", "Time from the first byte of a request to the last byte of its response."
     ),
-    "lb_request_bytes_total": _counter(
-        "listener route", "Request body bytes received from clients."
-    ),
+    "lb_request_bytes_total": _counter("listener route", "Request body bytes received from clients."),
     "lb_response_bytes_total": _counter("listener route", "Response bytes sent to clients."),
     # Backends.
     "lb_backend_requests_total": _counter(
@@ -90,17 +88,13 @@ FAMILIES: dict[str, MetricFamily] = {
         BACKEND, "Time from sending a request to the first byte of the backend's response."
     ),
     "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
-    "lb_backend_up": _gauge(
-        BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."
-    ),
+    "lb_backend_up": _gauge(BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."),
     "lb_backend_state": _gauge(
-        f"{BACKEND} state",
-        "1 for the backend's state in the registry: active, draining or disabled.",
+        f"{BACKEND} state", "1 for the backend's state in the registry: active, draining or disabled."
     ),
     "lb_backend_health": _gauge(
         f"{BACKEND} health",
-        "1 for the backend's health status on this instance: healthy, unhealthy, checking or "
-        "unchecked.",
+        "1 for the backend's health status on this instance: healthy, unhealthy, checking or unchecked.",
     ),
     "lb_backend_ejected": _gauge(
         BACKEND, "1 while the backend is ejected by passive health checks (outlier detection)."
@@ -125,14 +119,11 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_ejections_total": _counter(
         f"{BACKEND} reason", "Ejections by passive health checks (outlier detection), by reason."
     ),
-    "lb_health_checks_total": _counter(
-        f"{BACKEND} result", "Active health checks, by result: ok or failed."
-    ),
+    "lb_health_checks_total": _counter(f"{BACKEND} result", "Active health checks, by result: ok or failed."),
     "lb_health_check_seconds": _gauge(BACKEND, "Duration of the last active health check.", MICRO),
     "lb_upstream_panic": _gauge(
         "upstream",
-        "1 while the upstream is in panic mode: so few backends are healthy that health is "
-        "ignored.",
+        "1 while the upstream is in panic mode: so few backends are healthy that health is ignored.",
     ),
     # The cache.
     "lb_cache_requests_total": _counter(
@@ -170,42 +161,27 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_tls_cert_error": _gauge(
         "listener names",
-        "1 while a new certificate cannot be loaded or obtained. The previous one, if any, stays "
-        "in use.",
+        "1 while a new certificate cannot be loaded or obtained. The previous one, if any, stays in use.",
     ),
     # Queue and plugins.
     "lb_queue_length": _gauge("upstream", "Requests queued for a backend to become available."),
     "lb_rate_limited_total": _counter("route", "Requests rejected by a rate limit."),
-    "lb_plugin_errors_total": _counter(
-        "plugin hook", "Plugin hook calls that raised an exception."
-    ),
+    "lb_plugin_errors_total": _counter("plugin hook", "Plugin hook calls that raised an exception."),
     "lb_plugin_seconds": _histogram(
         "plugin hook", "Duration of plugin hook calls, sampled up to four times per second."
     ),
     "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
-    "lb_plugin_off": _gauge(
-        "plugin", "Uses of a plugin that are disabled after repeated failures."
-    ),
+    "lb_plugin_off": _gauge("plugin", "Uses of a plugin that are disabled after repeated failures."),
     # The cluster.
     "lb_cluster_role": _gauge(
-        "role",
-        "1 for this member's role: leader, follower, candidate, learner, forming, removed or "
-        "damaged.",
+        "role", "1 for this member's role: leader, follower, candidate, learner, forming, removed or damaged."
     ),
     "lb_cluster_term": _gauge("", "This member's current election term."),
-    "lb_cluster_commit_index": _gauge(
-        "", "Index of the last cluster log entry known to be committed."
-    ),
-    "lb_cluster_applied_index": _gauge(
-        "", "Index of the last cluster log entry applied to the registry."
-    ),
+    "lb_cluster_commit_index": _gauge("", "Index of the last cluster log entry known to be committed."),
+    "lb_cluster_applied_index": _gauge("", "Index of the last cluster log entry applied to the registry."),
     "lb_cluster_leader_changes_total": _counter("", "Leader changes seen by this member."),
-    "lb_cluster_append_seconds": _gauge(
-        "", "Duration of the last write of cluster log entries to disk."
-    ),
-    "lb_cluster_member_last_contact_seconds": _gauge(
-        "member", "Time since the last message from a member."
-    ),
+    "lb_cluster_append_seconds": _gauge("", "Duration of the last write of cluster log entries to disk."),
+    "lb_cluster_member_last_contact_seconds": _gauge("member", "Time since the last message from a member."),
     "lb_cluster_member_lag_entries": _gauge(
         "member", "Number of log entries by which a member lags behind the leader."
     ),
@@ -215,9 +191,7 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     # Configuration.
     "lb_config_reloads_total": _counter("result", "Config reloads, by result: ok or failed."),
-    "lb_config_last_reload_success": _gauge(
-        "", "1 if the last config reload succeeded, otherwise 0."
-    ),
+    "lb_config_last_reload_success": _gauge("", "1 if the last config reload succeeded, otherwise 0."),
     "lb_config_last_reload_timestamp_seconds": _gauge(
         "", "Time at which the active config was loaded, as a Unix timestamp."
     ),
@@ -229,16 +203,13 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     # The daemon itself.
     "lb_worker_up": _gauge("worker", "1 while the worker process is serving traffic."),
-    "lb_worker_cpu_seconds_total": _counter(
-        "worker", "User and system CPU time used by the worker."
-    ),
+    "lb_worker_cpu_seconds_total": _counter("worker", "User and system CPU time used by the worker."),
     "lb_worker_memory_bytes": _gauge("worker", "Resident memory of the worker."),
     "lb_worker_open_fds": _gauge("worker", "File descriptors that the worker has open."),
     "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
         "worker",
-        "Fraction of new requests that the worker rejects because it is overloaded (load "
-        "shedding).",
+        "Fraction of new requests that the worker rejects because it is overloaded (load shedding).",
         MICRO,
     ),
     "lb_worker_accept_paused": _gauge(
@@ -252,9 +223,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "worker", "Access log lines dropped because the log could not be written."
     ),
     "lb_access_log_stale": _gauge(
-        "worker",
-        "1 while the access log cannot be reopened after rotation, so lines go to the rotated "
-        "file.",
+        "worker", "1 while the access log cannot be reopened after rotation, so lines go to the rotated file."
     ),
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
@@ -262,13 +231,8 @@ FAMILIES: dict[str, MetricFamily] = {
         "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `nothing`.",
     ),
     "lb_alarm": _gauge(
-        "alarm",
-        "1 while the alarm is active. `lb status` describes the problem and how to fix it.",
+        "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),
-    "lb_metrics_dropped_total": _counter(
-        "", "Metric updates dropped because the metrics table is full."
-    ),
-    "lb_build_info": _gauge(
-        "version python", "Always 1. The labels give the Accord and Python versions."
-    ),
+    "lb_metrics_dropped_total": _counter("", "Metric updates dropped because the metrics table is full."),
+    "lb_build_info": _gauge("version python", "Always 1. The labels give the Accord and Python versions."),
 }

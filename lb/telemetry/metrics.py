@@ -112,9 +112,7 @@ class MetricsWriter:
     def __init__(self, memory: Memory) -> None:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
-        self.dirty: list[
-            LocalCounters[Any]
-        ] = []  # tallies with counts since the last `flush`, each once
+        self.dirty: list[LocalCounters[Any]] = []  # tallies with counts since the last `flush`, each once
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
@@ -129,9 +127,7 @@ class MetricsWriter:
 
     def counter(self, name: str, **labels: str) -> int:
         """Return the slot of a counter: `view[slot] += n`."""
-        return self._get_or_create_series(
-            name, _validate_labels(name, MetricType.COUNTER, labels), 1
-        )
+        return self._get_or_create_series(name, _validate_labels(name, MetricType.COUNTER, labels), 1)
 
     def gauge(self, name: str, **labels: str) -> int:
         """Return the slot of a gauge: `view[slot] = n`. Durations are stored in microseconds."""
@@ -202,9 +198,7 @@ class MetricsWriter:
 
     def _get_or_create_series(self, name: str, labels: Labels, slots: int) -> int:
         owners = _series_owners(labels)
-        self._removed.pop(
-            owners, None
-        )  # It may have been re-added since the last `set_live_owners`.
+        self._removed.pop(owners, None)  # It may have been re-added since the last `set_live_owners`.
         base = self._bases.get((name, labels))
         if base is not None:
             return base
@@ -247,9 +241,7 @@ class MetricsWriter:
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
         if at < view[END]:
-            size = _unpack_head(
-                view[at]
-            ).size  # Keep the hole's size, which `_iter_records` depends on.
+            size = _unpack_head(view[at]).size  # Keep the hole's size, which `_iter_records` depends on.
         text_at = (at + RECORD_HEAD + slots) * 8
         view[EDITS] += 1
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
@@ -313,8 +305,7 @@ class Histogram(NamedTuple):
         """Return the observations made since `earlier`."""
         pairs = zip(self.buckets, earlier.buckets, strict=True)
         return Histogram(
-            tuple(max(0, now - before) for now, before in pairs),
-            max(0.0, self.seconds - earlier.seconds),
+            tuple(max(0, now - before) for now, before in pairs), max(0.0, self.seconds - earlier.seconds)
         )
 
     def quantile(self, q: float) -> float | None:
@@ -447,9 +438,7 @@ class MetricsSnapshot:
         return groups
 
 
-def _add_series(
-    sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values
-) -> None:
+def _add_series(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values) -> None:
     series = sums.setdefault(name, {})
     before = series.get(labels)
     if before is None:
@@ -529,9 +518,7 @@ def _record_size(slots: int, text: bytes) -> int:
     return -(-words // RECORD_STEP) * RECORD_STEP
 
 
-def _iter_records(
-    raw: mmap.mmap | bytes, words: memoryview, end: int
-) -> Iterator[tuple[int, Series | None]]:
+def _iter_records(raw: mmap.mmap | bytes, words: memoryview, end: int) -> Iterator[tuple[int, Series | None]]:
     """Yield each record's word index and series, with None for a hole or an unusable record."""
     at = HEADER_WORDS
     while at + RECORD_HEAD <= end:
@@ -542,9 +529,7 @@ def _iter_records(
         at += head.size
 
 
-def _read_record(
-    raw: mmap.mmap | bytes, words: memoryview, at: int, head: _RecordHeader
-) -> Series | None:
+def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _RecordHeader) -> Series | None:
     length = words[at + 1] >> 32 & 0xFFFF
     text_at = (at + RECORD_HEAD + head.slots) * 8
     if text_at + length > (at + head.size) * 8:
@@ -560,9 +545,7 @@ def _read_record(
         expected_slots = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
     else:
         return None  # It was written by another version of Accord.
-    return (
-        Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
-    )
+    return Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
 
 
 def _checksum(text: bytes, slots: int) -> int:

@@ -29,12 +29,9 @@ OUTCOME_DESCRIPTIONS: Final = {
     "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
     "client_error": (
-        "The request was malformed or not supported (usually 400), or it was caught in a proxy "
-        "loop (508)."
+        "The request was malformed or not supported (usually 400), or it was caught in a proxy loop (508)."
     ),
-    "too_large": (
-        "The request body, request line or headers exceeded a size limit (413, 414 or 431)."
-    ),
+    "too_large": ("The request body, request line or headers exceeded a size limit (413, 414 or 431)."),
     "no_route": "No route matches the request (404), or the method is not allowed (405).",
     "denied": (
         "The client is blocked, a plugin rejected the request, or a static file is not readable "
@@ -43,8 +40,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",
     "queue_timeout": (
-        "The request timed out in the queue while all backends were at "
-        "`limits.requests_per_backend` (503)."
+        "The request timed out in the queue while all backends were at `limits.requests_per_backend` (503)."
     ),
     "resource_limited": (
         "The instance ran out of a resource, such as connections, file descriptors, local ports "
@@ -59,8 +55,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     "backend_reset_stream": "An HTTP/2 backend reset the request's stream (502).",
     "backend_unprocessed": "An HTTP/2 backend reported that it did not process the request.",
     "backend_timeout": (
-        "The backend exceeded `timeouts.response_header`, `timeouts.stall` or the route's "
-        "`timeout` (504)."
+        "The backend exceeded `timeouts.response_header`, `timeouts.stall` or the route's `timeout` (504)."
     ),
     "backend_bad_response": "The backend's response was not valid HTTP (502).",
     "backend_stale": (
@@ -78,23 +73,19 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "plugin_error": "A plugin failed while handling the request (500).",
     "our_error": (
-        "Accord could not complete the request, for example because it could not read a file (500 "
-        "or 503)."
+        "Accord could not complete the request, for example because it could not read a file (500 or 503)."
     ),
 }
 CACHE_DESCRIPTIONS: Final = {
     "hit": "The response was served from the cache.",
     "collapsed": (
-        "The request waited for a concurrent request with the same cache key, and shared its "
-        "response."
+        "The request waited for a concurrent request with the same cache key, and shared its response."
     ),
     "revalidated": (
-        "The cached response had expired, and the backend confirmed with a 304 that it is still "
-        "valid."
+        "The cached response had expired, and the backend confirmed with a 304 that it is still valid."
     ),
     "stale": (
-        "An expired response was served, because it was being refreshed or because the backend "
-        "failed."
+        "An expired response was served, because it was being refreshed or because the backend failed."
     ),
     "miss": "The cache had no usable response, so the request was sent to a backend.",
     "pass": "The request or its response was not cacheable.",

@@ -40,9 +40,7 @@ def history() -> Plain:
     """An hour with a traffic peak, and a failure in its last third."""
     points = []
     for i in range(POINTS_MAX):
-        swell = (
-            890 + 190 * math.sin((i - 270) / 57) + 30 * math.sin(i / 9.3) + 14 * math.sin(i * 2.1)
-        )
+        swell = 890 + 190 * math.sin((i - 270) / 57) + 30 * math.sin(i / 9.3) + 14 * math.sin(i * 2.1)
         failing = 0.09 * math.exp(-(((i - 265) / 9) ** 2))
         slow = 1 + 14 * failing + 0.12 * math.sin(i / 7)
         point = {
@@ -206,8 +204,7 @@ def standing() -> Plain:
             "reloaded": NOW - 7200,
         },
         "workers": [
-            {"slot": slot, "pid": 820 + slot, "up": True, "edition": 207, "restarts": 0}
-            for slot in range(4)
+            {"slot": slot, "pid": 820 + slot, "up": True, "edition": 207, "restarts": 0} for slot in range(4)
         ],
         "forced": [],
         "certificates": [
@@ -336,11 +333,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
 
 def exchanges() -> Plain:
     """Some failed requests."""
-    slow = {
-        "tries": [
-            {"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}
-        ]
-    }
+    slow = {"tries": [{"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}]}
     return {
         "requests": [
             exchange(4, "/v1/carts/8812", 502, "backend_reset", method="POST", proto="HTTP/2"),
@@ -400,12 +393,7 @@ ANSWERS: dict[str, Any] = {
             }
         ],
     },
-    "/v1/rollouts": {
-        "active": None,
-        "voting": None,
-        "members": {},
-        "rollouts": [],
-    },
+    "/v1/rollouts": {"active": None, "voting": None, "members": {}, "rollouts": []},
 }
 
 DETAILS: Plain = {  # Used for every backend.

@@ -60,10 +60,7 @@ def dials(role: str, endpoint: str) -> bool:
 
 def reach() -> str:
     """Return the destinations that each role can make an instance connect to."""
-    rows = [
-        [f"`{role}`", *(MARKS[dials(role, endpoint)] for endpoint in PLACES.values())]
-        for role in ROLES
-    ]
+    rows = [[f"`{role}`", *(MARKS[dials(role, endpoint)] for endpoint in PLACES.values())] for role in ROLES]
     return table(["Role", *PLACES], rows)
 
 
@@ -76,8 +73,7 @@ def roles() -> str:
         "Reload, stop, roll out configs, manage the cluster": Permission.ADMIN,
     }
     rows = [
-        [f"`{role}`", *(MARKS[need in ROLE_PERMISSIONS[role]] for need in needs.values())]
-        for role in ROLES
+        [f"`{role}`", *(MARKS[need in ROLE_PERMISSIONS[role]] for need in needs.values())] for role in ROLES
     ]
     return table(["Role", *needs], rows)
 

@@ -47,10 +47,7 @@ def test_invalid_config_returns_the_errors_of_lb_check(office: AdminHarness) -> 
 
 @pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
 def test_stop_request_is_forwarded(
-    office: AdminHarness,
-    body: dict[str, str],
-    drain: float | None,
-    caplog: pytest.LogCaptureFixture,
+    office: AdminHarness, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="lb.audit"):
         answer = office.ask("POST", "/v1/stop", body)
@@ -133,11 +130,7 @@ def test_explain_allows_for_backends_awaiting_their_first_check(office: AdminHar
     ],
 )
 def test_explain_reports_each_possible_outcome(
-    office: AdminHarness,
-    question: dict[str, Any],
-    answer: str,
-    status: int | None,
-    route: str | None,
+    office: AdminHarness, question: dict[str, Any], answer: str, status: int | None, route: str | None
 ) -> None:
     plain = explained(office, **question)
 
@@ -154,9 +147,7 @@ def test_explain_reports_each_possible_outcome(
         ("/-/ready?x=1", "stopping", None),  # Workers forward this one to a backend.
     ],
 )
-def test_explain_reports_the_response_of_the_ready_path(
-    url: str, how: str, status: int | None
-) -> None:
+def test_explain_reports_the_response_of_the_ready_path(url: str, how: str, status: int | None) -> None:
     listener = {"address": ":80", "ready_path": "/-/ready", "upstream": "app"}
     upstream = {"backends": ["127.0.0.1:9001"]}
     config = Config.model_validate({"listener": {"web": listener}, "upstream": {"app": upstream}})
@@ -170,12 +161,8 @@ def test_explain_reports_the_response_of_the_ready_path(
 def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
     plain = {"address": ":8080", "upstream": "app"}
     secure = {"address": ":8443", "upstream": "app", "tls": {"acme": ["x.org"]}}
-    config = Config.model_validate(
-        {"listener": {"plain": plain, "secure": secure}, "upstream": {"app": {}}}
-    )
-    serving = decode_snapshot(
-        SnapshotBuilder("a", "lb-0").build(SnapshotInputs(config, Registry("id")), 1)
-    )
+    config = Config.model_validate({"listener": {"plain": plain, "secure": secure}, "upstream": {"app": {}}})
+    serving = decode_snapshot(SnapshotBuilder("a", "lb-0").build(SnapshotInputs(config, Registry("id")), 1))
 
     assert explain_request(ExplainRequest("GET", "https://x.org/"), serving)["listener"] == "secure"
     assert explain_request(ExplainRequest("GET", "http://x.org/"), serving)["listener"] == "plain"
@@ -247,8 +234,7 @@ def test_requests_waiting_for_a_plugin_trial_are_limited(
 def test_explain_finds_the_listener_by_port(office: AdminHarness) -> None:
     path = office.instance.path
     path.write_text(
-        path.read_text()
-        + '\n[listener.b]\naddress = ["[::1]:8081", "unix:/x"]\nupstream = "images"\n'
+        path.read_text() + '\n[listener.b]\naddress = ["[::1]:8081", "unix:/x"]\nupstream = "images"\n'
     )
     office.ask("POST", "/v1/config/reload")
 

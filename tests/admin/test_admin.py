@@ -77,9 +77,7 @@ def test_upstreams_are_listed_in_config_order(office: AdminHarness) -> None:
     assert plain["revision"] == 2
 
 
-def test_upstream_missing_from_the_registry_is_shown_from_the_config(
-    office: AdminHarness,
-) -> None:
+def test_upstream_missing_from_the_registry_is_shown_from_the_config(office: AdminHarness) -> None:
     text = office.instance.path.read_text()
     office.instance.path.write_text(text + '\n[upstream.new]\nbackends = ["127.0.0.1:9009"]\n')
     office.ask("POST", "/v1/config/reload", {})
@@ -110,12 +108,7 @@ def test_health_and_the_last_check_are_shown(office: AdminHarness) -> None:
 
     assert first["health"] == "healthy"
     assert second["health"] == "unhealthy"
-    assert second["last_check"] == {
-        "at": 1.0,
-        "ok": False,
-        "reason": "connection refused",
-        "ms": 1.5,
-    }
+    assert second["last_check"] == {"at": 1.0, "ok": False, "reason": "connection refused", "ms": 1.5}
     assert second["endpoints"][0]["health"] == "unhealthy"
     assert office.backend("one", "images")["health"] == "unchecked"
 
@@ -246,9 +239,7 @@ def test_active_config_is_shown_with_units(office: AdminHarness) -> None:
         ("/v1/locks/one", "not-found"),
     ],
 )
-def test_missing_resource_returns_a_problem_response(
-    office: AdminHarness, path: str, code: str
-) -> None:
+def test_missing_resource_returns_a_problem_response(office: AdminHarness, path: str, code: str) -> None:
     assert office.get(path).code == code
 
 
@@ -262,9 +253,7 @@ def test_request_lookup_lists_unreachable_members(office: AdminHarness) -> None:
     assert detail == "no record of request 1-1 was found; these members could not be reached: c"
 
 
-@pytest.mark.parametrize(
-    "query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"]
-)
+@pytest.mark.parametrize("query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"])
 def test_non_numeric_parameter_is_a_client_error(office: AdminHarness, query: str) -> None:
     assert office.get(f"/v1/changes?{query}").code == "bad-request"
 
@@ -291,18 +280,14 @@ def test_host_open_to_dns_rebinding_is_rejected(office: AdminHarness, host: str,
 
 
 def test_host_in_admin_hosts_is_accepted(office: AdminHarness) -> None:
-    office.instance.path.write_text(
-        office.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n'
-    )
+    office.instance.path.write_text(office.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n')
     office.ask("POST", "/v1/config/reload")
 
     assert office.get("/v1/status", Host="lb.example:9900").status == 200
 
 
 def test_admin_hosts_may_be_wildcards(office: AdminHarness) -> None:
-    office.instance.path.write_text(
-        office.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n'
-    )
+    office.instance.path.write_text(office.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n')
     office.ask("POST", "/v1/config/reload")
 
     assert office.get("/v1/status", Host="one.lb.example:9900").status == 200
@@ -391,9 +376,7 @@ def test_bug_is_logged_and_its_traceback_is_not_returned(
     assert "an internal secret" in caplog.text
 
 
-@pytest.mark.parametrize(
-    "octets", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)]
-)
+@pytest.mark.parametrize("octets", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)])
 def test_invalid_http_gets_a_response_and_is_not_logged(
     office: AdminHarness, octets: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -414,9 +397,7 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
     assert office.get("/livez").status == 200
 
 
-@pytest.mark.parametrize(
-    "octets", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"]
-)
+@pytest.mark.parametrize("octets", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"])
 def test_missing_request_headers_time_out(
     tmp_path: Path, octets: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -444,9 +425,7 @@ def test_fragmented_request_headers_are_accepted(office: AdminHarness) -> None:
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 
 
-def test_header_timeout_does_not_apply_to_the_body(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_header_timeout_does_not_apply_to_the_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The header timeout ends once the headers are complete, however they were fragmented."""
     monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 3.0)
     with (
@@ -530,17 +509,12 @@ def test_metrics_cover_backends_and_config(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    "on_disk",
-    ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"],
+    "on_disk", ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"]
 )
-def test_config_on_disk_metric_has_exactly_one_active_state(
-    office: AdminHarness, on_disk: str
-) -> None:
+def test_config_on_disk_metric_has_exactly_one_active_state(office: AdminHarness, on_disk: str) -> None:
     office.instance.on_disk = on_disk
     lines = office.get("/metrics").body.decode().splitlines()
-    true = [
-        line for line in lines if line.startswith("lb_config_on_disk{") and line.endswith(" 1.0")
-    ]
+    true = [line for line in lines if line.startswith("lb_config_on_disk{") and line.endswith(" 1.0")]
     assert true == [f'lb_config_on_disk{{state="{on_disk.partition(":")[0]}"}} 1.0']
 
 

@@ -21,9 +21,7 @@ def clients_wait(office: AdminHarness) -> None:
 
 def reject_clients(office: AdminHarness) -> None:
     meters = office.instance.meters
-    meters.view[
-        meters.counter("lb_limit_rejections_total", listener="web", limit="connections")
-    ] += 12
+    meters.view[meters.counter("lb_limit_rejections_total", listener="web", limit="connections")] += 12
 
 
 def the_disk_is_slow(office: AdminHarness) -> None:
@@ -48,9 +46,7 @@ def a_log_was_rotated_badly(office: AdminHarness) -> None:
 def a_proxy_is_unknown(office: AdminHarness) -> None:
     meters = office.instance.meters
     meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
-    meters.view[
-        meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")
-    ] += 1
+    meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")] += 1
 
 
 def requests(office: AdminHarness, **codes: int) -> None:
@@ -100,15 +96,9 @@ def test_every_view_reports_the_alarm(
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (
-            lambda folder: None,
-            "the directory {folder} does not exist; create it, then send SIGUSR1",
-        ),
+        (lambda folder: None, "the directory {folder} does not exist; create it, then send SIGUSR1"),
         (lambda folder: folder.write_text(""), "Not a directory; fix this error"),
-        (
-            lambda folder: (folder / "access.log").mkdir(parents=True),
-            "Is a directory; fix this error",
-        ),
+        (lambda folder: (folder / "access.log").mkdir(parents=True), "Is a directory; fix this error"),
     ],
 )
 def test_unopenable_log_alarm_includes_the_reason(

@@ -69,8 +69,7 @@ def test_outliers_are_found_in_worker_counters(office: AdminHarness) -> None:
     )
     upstream = store.registry.upstreams["app"]
     backends = {
-        key: replace(each, changed=replace(each.changed, at=0.0))
-        for key, each in upstream.backends.items()
+        key: replace(each, changed=replace(each.changed, at=0.0)) for key, each in upstream.backends.items()
     }
     old, odd = backends
     young = replace(upstream.backends[odd], address="127.0.0.1:9009")

@@ -88,9 +88,7 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     """Plugins declare file names as plain strings, so this test uses their descriptions."""
     known, checked = discover_plugins([], []), []
     for name in known.names("plugin"):
-        section = build_settings_section(
-            load_plugin_class(known.get_code("plugin", name) or {}, name)
-        )
+        section = build_settings_section(load_plugin_class(known.get_code("plugin", name) or {}, name))
         for key, field in section.model_fields.items():
             if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
                 checked.append(key)
@@ -108,9 +106,7 @@ def test_registry_backup_is_denied(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
-def test_restore_cannot_inject_a_rollout(
-    office: AdminHarness, trusted: AdminHarness, text: str
-) -> None:
+def test_restore_cannot_inject_a_rollout(office: AdminHarness, trusted: AdminHarness, text: str) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
     backup["rollouts"][0]["config"] = text
@@ -125,9 +121,7 @@ def test_a_halted_member_is_backed_up_without_secrets(
 ) -> None:
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     standing = office.instance.cluster.status
-    monkeypatch.setattr(
-        office.instance.cluster, "status", lambda: replace(standing(), state="stopped-apply")
-    )
+    monkeypatch.setattr(office.instance.cluster, "status", lambda: replace(standing(), state="stopped-apply"))
     result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
     assert "rollouts were left out" in result.stderr
     assert MARKER not in result.stdout

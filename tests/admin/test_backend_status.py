@@ -68,9 +68,7 @@ def test_every_view_reports_the_same_state_and_reason(
     [line] = [each for each in Screen(overview).body_lines(200) if each.row == ("app", KEY)]
     shown = office.get(PATH).plain
     metrics = office.get("/metrics").body.decode()
-    texts = [
-        run(*words, office=office).stdout for words in (["status"], ["upstream", "show", "app"])
-    ]
+    texts = [run(*words, office=office).stdout for words in (["status"], ["upstream", "show", "app"])]
 
     assert (row["usable"], shown["usable"]) == (usable, usable)
     assert f'lb_backend_up{{backend="{KEY}",upstream="app"}} {float(usable)}' in metrics

@@ -38,9 +38,7 @@ def told(office: AdminHarness) -> list[list[str]]:
         (["--path", "/%61", "--tag", "x"], [["x", "", "/a", ""]]),
     ],
 )
-def test_workers_receive_the_purge(
-    office: AdminHarness, words: list[str], rows: list[list[str]]
-) -> None:
+def test_workers_receive_the_purge(office: AdminHarness, words: list[str], rows: list[list[str]]) -> None:
     result = purge(office, *words, "--wait", "all")
 
     assert result.exit_code == 0, result.stderr
@@ -59,9 +57,7 @@ def test_workers_receive_the_purge(
         (["--tag", "é"], "ASCII characters"),
     ],
 )
-def test_purge_that_cannot_match_is_rejected(
-    office: AdminHarness, words: list[str], says: str
-) -> None:
+def test_purge_that_cannot_match_is_rejected(office: AdminHarness, words: list[str], says: str) -> None:
     result = purge(office, *words)
 
     assert result.exit_code != 0

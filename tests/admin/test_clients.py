@@ -17,9 +17,7 @@ HOUR = 3600
 
 
 def run(office: AdminHarness, *words: str) -> Result:
-    return CliRunner().invoke(
-        lb, ["client", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
-    )
+    return CliRunner().invoke(lb, ["client", *words], env={"LB_ADMIN": office.address}, prog_name="lb")
 
 
 def blocked(office: AdminHarness) -> dict[str, Any]:
@@ -83,12 +81,7 @@ def test_invalid_block_is_rejected(office: AdminHarness, words: list[str], says:
 
 def test_busiest_clients_across_instances_come_first(office: AdminHarness) -> None:
     def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
-        return {
-            "client": client,
-            "requests_per_s": often,
-            "failures_per_s": errors,
-            "connections": 0,
-        }
+        return {"client": client, "requests_per_s": often, "failures_per_s": errors, "connections": 0}
 
     own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
     office.instance.clients = [*own, asks("unix:", 0.5)]
@@ -115,8 +108,7 @@ def test_a_client_of_a_blocked_network_shows_as_blocked(office: AdminHarness) ->
     """An IPv6 /32 network must not be confused with a single IPv4 address."""
     clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
     office.instance.clients = [
-        {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1}
-        for each in clients
+        {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1} for each in clients
     ]
     for network in ("2001:db8::/32", "192.0.2.0/24"):
         run(office, "block", network)

@@ -100,11 +100,7 @@ def test_every_response_has_revision_and_term(office: AdminHarness, path: str) -
 
 def test_metrics_cover_the_cluster(office: AdminHarness) -> None:
     office.instance.cluster.add_fake_member("b")
-    office.instance.cluster.more = {
-        "leader_changes": 4,
-        "sync_times": (0.0, 0.0, 0.002),
-        "age_s": 1.5,
-    }
+    office.instance.cluster.more = {"leader_changes": 4, "sync_times": (0.0, 0.0, 0.002), "age_s": 1.5}
 
     text = office.get("/metrics").body.decode()
 
@@ -194,10 +190,7 @@ def test_members_are_added_and_removed(office: AdminHarness) -> None:
     removed = office.ask("DELETE", f"{member}?force=true")
 
     assert (added.status, removed.status) == (200, 200)
-    assert office.instance.cluster.called == [
-        ("add", "d", "10.0.0.4:9901", "a"),
-        ("remove", "d", True),
-    ]
+    assert office.instance.cluster.called == [("add", "d", "10.0.0.4:9901", "a"), ("remove", "d", True)]
 
 
 def test_leadership_is_transferred(office: AdminHarness) -> None:
@@ -257,12 +250,7 @@ def test_local_callers_are_recognized(remote: str, local: bool) -> None:
         ("PUT", "/v1/cluster/members/d", {"address": "unix:/x"}, "address"),
         ("PUT", "/v1/cluster/members/d", {"address": "10.0.0.4:1", "x": 1}, "x"),
         ("PUT", "/v1/cluster/members/d%20e", {"address": "10.0.0.4:1"}, "not a valid member name"),
-        (
-            "PUT",
-            f"/v1/cluster/members/{'d' * 64}",
-            {"address": "10.0.0.4:1"},
-            "not a valid member name",
-        ),
+        ("PUT", f"/v1/cluster/members/{'d' * 64}", {"address": "10.0.0.4:1"}, "not a valid member name"),
         ("DELETE", "/v1/cluster/members/d?force=maybe", None, "force"),
         ("POST", "/v1/cluster/transfer-leader", {"to": 3}, "member"),
         ("POST", "/v1/cluster/transfer-leader", {"too": "b"}, "too"),
@@ -302,19 +290,14 @@ def test_cluster_rejection_keeps_its_error_code(
 ) -> None:
     office.instance.cluster.error = error
 
-    for method, path in (
-        ("DELETE", "/v1/cluster/members/d"),
-        ("POST", "/v1/cluster/transfer-leader"),
-    ):
+    for method, path in (("DELETE", "/v1/cluster/members/d"), ("POST", "/v1/cluster/transfer-leader")):
         answer = office.ask(method, path)
 
         assert (answer.status, answer.code) == (status, code)
         assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
 
 
-def test_unresponsive_cluster_times_out(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unresponsive_cluster_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "ACTION_TIMEOUT_S", 0.05)
     office.instance.cluster.hangs = True
 
@@ -352,9 +335,7 @@ def test_a_backup_may_be_larger_than_other_bodies(
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
     assert trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed).status == 200
-    assert (
-        trusted.ask("POST", "/v1/cluster/transfer-leader", data=padded, **typed).code == "too-large"
-    )
+    assert trusted.ask("POST", "/v1/cluster/transfer-leader", data=padded, **typed).code == "too-large"
     monkeypatch.setattr(admin_group, "RESTORE_BYTES_MAX", len(kept))
     answer = trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed)
     assert (answer.status, answer.code) == (413, "too-large")
@@ -391,9 +372,7 @@ def test_bad_input_changes_nothing(
     assert office.instance.store.registry.revision == 2
 
 
-def test_a_body_that_never_ends_is_cut_off(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_body_that_never_ends_is_cut_off(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "RESTORE_BODY_TIMEOUT_S", 0.05)
     head = (
         b"POST /v1/cluster/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"

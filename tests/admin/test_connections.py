@@ -64,8 +64,7 @@ def test_idle_connections_are_evicted_and_authenticated_ones_stay(
         def ask(client: socket.socket) -> bytes:
             token = TOKENS["read"].encode()
             client.sendall(
-                b"GET /livez HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %b\r\n\r\n"
-                % token
+                b"GET /livez HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %b\r\n\r\n" % token
             )
             return client.recv(12)
 

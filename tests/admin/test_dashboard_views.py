@@ -98,9 +98,7 @@ def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
     view.open("cluster")
 
     view.expect_text("#group-state", "3 voters: 1 can fail without losing the quorum")
-    view.expect_text(
-        "#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410"
-    )
+    view.expect_text("#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
     view.expect_text(view.row("10.0.9.2:9901"), "leader")
     view.expect_text(view.row("api/10.0.1.22:9000"), "unhealthy")
     view.expect_text("#facts", "follower, leader lb-2")
@@ -114,14 +112,10 @@ def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
 
 
 @pytest.mark.parametrize("width", [861, 1024, 1280])
-def test_actions_stay_visible_next_to_long_names(
-    browser: Browser, fake: SampleAdmin, width: int
-) -> None:
+def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: SampleAdmin, width: int) -> None:
     """Column headers also stay visible while scrolling."""
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]
-    many = dashboard_fixture.upstream(
-        "many", [dashboard_fixture.backend(name, name, 1.0) for name in names]
-    )
+    many = dashboard_fixture.upstream("many", [dashboard_fixture.backend(name, name, 1.0) for name in names])
     now = with_upstream(many)
     now["cluster"]["members"][0]["name"] = "lb-1.frankfurt.infrastructure.example"
     fake.says("GET /v1/overview", now)
@@ -201,9 +195,7 @@ def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
 
 def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: SampleAdmin) -> None:
     now = dashboard_fixture.overview()
-    now["alarms"] = [
-        {"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}
-    ]
+    now["alarms"] = [{"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}]
     fake.says("GET /v1/overview", now)
     fake.says("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
@@ -244,10 +236,7 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
             {"state": "forming", "leader": "", "members": [], "waiting_for": ["b", "c"]},
             "The cluster has not formed yet: waiting for b, c",
         ),
-        (
-            {"state": "damaged", "detail": "raft/wal-7.log at 4096"},
-            "is damaged (raft/wal-7.log at 4096)",
-        ),
+        ({"state": "damaged", "detail": "raft/wal-7.log at 4096"}, "is damaged (raft/wal-7.log at 4096)"),
     ],
 )
 def test_unhealthy_cluster_is_shown_prominently(
@@ -265,9 +254,7 @@ def test_unhealthy_cluster_is_shown_prominently(
 
 
 def test_leadership_is_transferred_after_confirmation(view: View, fake: SampleAdmin) -> None:
-    fake.refuses(
-        "POST /v1/cluster/transfer-leader", 503, "no-quorum", "lb-1 did not take over in time"
-    )
+    fake.refuses("POST /v1/cluster/transfer-leader", 503, "no-quorum", "lb-1 did not take over in time")
     view.open("cluster")
 
     view.click("Make lb-1 the leader")
@@ -286,12 +273,8 @@ def test_leadership_is_transferred_after_confirmation(view: View, fake: SampleAd
     assert [text for text in view.errors if "503" not in text] == []
 
 
-def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(
-    view: View, fake: SampleAdmin
-) -> None:
-    fake.refuses(
-        "PATCH /v1/upstreams/shop/backends/shop-1", 412, "precondition-failed", "it is at 32"
-    )
+def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(view: View, fake: SampleAdmin) -> None:
+    fake.refuses("PATCH /v1/upstreams/shop/backends/shop-1", 412, "precondition-failed", "it is at 32")
     view.open("upstreams/shop")
     view.expect_text(view.row("shop-1"), "active")
 
@@ -306,8 +289,7 @@ def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(
 
 
 @pytest.mark.parametrize(
-    ("role", "offered"),
-    [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo"})],
+    ("role", "offered"), [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo"})]
 )
 def test_only_actions_allowed_for_the_role_are_offered(
     view: View, fake: SampleAdmin, role: str, offered: set[str]
@@ -350,13 +332,10 @@ def test_route_can_be_split_and_lock_released(view: View, fake: SampleAdmin) -> 
     assert view.errors == []
 
 
-def test_thousands_of_backends_are_searchable_but_not_all_rendered(
-    view: View, fake: SampleAdmin
-) -> None:
+def test_thousands_of_backends_are_searchable_but_not_all_rendered(view: View, fake: SampleAdmin) -> None:
     some = [dashboard_fixture.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
     fake.says(
-        "GET /v1/overview",
-        with_upstream(dashboard_fixture.upstream("many", some, all=5000, found=5000)),
+        "GET /v1/overview", with_upstream(dashboard_fixture.upstream("many", some, all=5000, found=5000))
     )
     view.open("upstreams")
     view.expect_text("#more-text", "Showing 200 of 5,000 backends")
@@ -376,8 +355,7 @@ def test_failing_upstreams_come_first_among_thousands(view: View, fake: SampleAd
     down = {"usable": False, "reason": "refused", "health": "unhealthy"}
     many = [
         dashboard_fixture.upstream(
-            f"u{i}",
-            [dashboard_fixture.backend(f"10.0.0.{i}:80", "", 1.0, **(down if i == 777 else {}))],
+            f"u{i}", [dashboard_fixture.backend(f"10.0.0.{i}:80", "", 1.0, **(down if i == 777 else {}))]
         )
         for i in range(1000)
     ]
@@ -417,9 +395,7 @@ def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: S
     """The page must not blame the instance, which is responding."""
     view.open()
     view.expect_text("#state", "ready")
-    fake.says(
-        "GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "workers": None}
-    )
+    fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "workers": None})
 
     view.expect_text("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 
@@ -545,9 +521,7 @@ def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: SampleAdmin)
     """It is not parsed as HTML and cannot change the direction of adjacent text."""
     evil = "<b>x</b>\u202e\u2066\x1b[2J"
     change = {"upstream": "app", "key": evil, "what": "added", "backend": {}}
-    fake.says(
-        "GET /v1/events", first_event_frame(1) + event(2, change, by={"token": "a", "note": evil})
-    )
+    fake.says("GET /v1/events", first_event_frame(1) + event(2, change, by={"token": "a", "note": evil}))
     fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "name": evil})
 
     view.open()

@@ -219,9 +219,7 @@ def test_reader_ahead_of_the_registry_gets_an_error(office: AdminHarness) -> Non
 
     assert (answer.status, answer.code) == (410, "compacted")
     assert (answer.plain["compact_revision"], answer.plain["current_revision"]) == (2, 2)
-    assert office.instance.cluster.called == [("confirm",)], (
-        "another member may have a newer revision"
-    )
+    assert office.instance.cluster.called == [("confirm",)], "another member may have a newer revision"
 
 
 def test_reader_ahead_of_a_lagging_member_gets_later_events(
@@ -380,9 +378,7 @@ async def watchers(office: AdminHarness) -> int:
     return len(office.admin.events.watchers)
 
 
-def test_number_of_streams_is_limited(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_number_of_streams_is_limited(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "WATCHERS_MAX", 1)
     with Stream(office) as first:
         first.event()

@@ -25,8 +25,7 @@ TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
         ),
         (
             {("shop", "a", *TIMEOUT): 3, ("shop", "a", "GET", "500", "ok"): 1},
-            "4 of 116 recent requests failed: 3 backend_timeout, 1 returned 500,"
-            " all at a (4 of its 40)",
+            "4 of 116 recent requests failed: 3 backend_timeout, 1 returned 500, all at a (4 of its 40)",
         ),
         (
             {("shop", "a", *TIMEOUT): 2, ("shop", "b", *TIMEOUT): 1, ("blog", "c", *TIMEOUT): 1},

@@ -27,13 +27,7 @@ class Waiter:
     """A client that waits for a lock in a thread; `leave` closes its connection."""
 
     def __init__(
-        self,
-        office: AdminHarness,
-        owner: str,
-        wait: str = "20s",
-        key: str = "",
-        *,
-        stands: bool = False,
+        self, office: AdminHarness, owner: str, wait: str = "20s", key: str = "", *, stands: bool = False
     ) -> None:
         self.answer: dict[str, Any] = {}
         self.status = 0
@@ -136,9 +130,7 @@ def test_waiters_are_served_in_order(office: AdminHarness) -> None:
         assert (waiter.status, answer["owner"]) == (201, name)
         assert answer["token"] > token
         token = answer["token"]
-        assert ("renew-lock", "nightly", token) in office.instance.cluster.called, (
-            "asked after the wait"
-        )
+        assert ("renew-lock", "nightly", token) in office.instance.cluster.called, "asked after the wait"
 
 
 def test_disconnected_waiter_leaves_the_queue(office: AdminHarness) -> None:
@@ -152,9 +144,7 @@ def test_disconnected_waiter_leaves_the_queue(office: AdminHarness) -> None:
     assert stays.wait()["owner"] == "stays"
 
 
-def test_retried_request_survives_the_close_of_its_first_connection(
-    office: AdminHarness,
-) -> None:
+def test_retried_request_survives_the_close_of_its_first_connection(office: AdminHarness) -> None:
     """The client reconnects before the server notices the lost connection."""
     token = take(office, "first").plain["token"]
     lost = Waiter(office, "second", key="k")

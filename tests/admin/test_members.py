@@ -122,10 +122,7 @@ def test_member_reports_its_view_of_the_backends(office: AdminHarness) -> None:
     assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
     assert everything["upstreams"]["app"] == shown["backends"]
     assert office.run(views.get_view(None, {"upstream": "nope"})) == {"revision": 2, "backends": {}}
-    assert (
-        MetricsSnapshot([office.instance.memory]).total("lb_backend_requests_in_flight", **labels)
-        == 4
-    )
+    assert MetricsSnapshot([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
 
 
 def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarness) -> None:
@@ -136,9 +133,7 @@ def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarn
 
 
 @pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
-def test_invalid_call_from_a_member_gets_an_error(
-    office: AdminHarness, params: dict[str, Any]
-) -> None:
+def test_invalid_call_from_a_member_gets_an_error(office: AdminHarness, params: dict[str, Any]) -> None:
     views = MemberApi(office.instance)
 
     with pytest.raises(ApiProblem):
@@ -193,11 +188,7 @@ def test_write_that_waits_for_all_lists_lagging_members(office: AdminHarness) ->
     group = office.instance.cluster
     for name in ("b", "c", "d", "e"):
         group.add_fake_member(name)
-    group.said["routed"] = {
-        "b": {"routed": True},
-        "c": {"routed": False},
-        "d": {"error": "it is slow"},
-    }
+    group.said["routed"] = {"b": {"routed": True}, "c": {"routed": False}, "d": {"error": "it is slow"}}
 
     plain = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2}).plain
 
@@ -291,9 +282,7 @@ def test_a_lease_is_renewed_without_a_revision(office: AdminHarness) -> None:
 
 
 def test_expired_lease_must_be_registered_again(office: AdminHarness) -> None:
-    office.instance.cluster.error = RefusedError(
-        "not-found", "it has ended", "register the backend again"
-    )
+    office.instance.cluster.error = RefusedError("not-found", "it has ended", "register the backend again")
 
     answer = office.ask("POST", f"{FIRST}/renew", {})
 

@@ -177,9 +177,7 @@ def test_slow_steps_run_off_the_event_loop(
     assert not on_loop[-1]
 
 
-def test_concurrent_scrapes_share_a_response(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_scrapes_share_a_response(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """`admin.probe_address` is unauthenticated, and a response can take a second to build."""
     come, resume = threading.Semaphore(0), threading.Event()
     texts: list[tuple[bytes, str]] = []
@@ -248,19 +246,13 @@ def test_cache_statistics_are_counted_by_route() -> None:
     memory = create_memory()
     meters, reading = MetricsWriter(memory), MetricsSnapshot([memory])
     before = CounterSample(100.0, reading.new_snapshot())
-    for result, count in {
-        "hit": 20,
-        "collapsed": 5,
-        "stale": 5,
-        "revalidated": 7,
-        "miss": 9,
-    }.items():
+    for result, count in {"hit": 20, "collapsed": 5, "stale": 5, "revalidated": 7, "miss": 9}.items():
         slot = meters.counter("lb_cache_requests_total", route="shop", result=result)
         meters.view[slot] += count
 
-    assert cache_hit_rates(
-        SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))
-    ) == {"shop": 3.0}
+    assert cache_hit_rates(SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))) == {
+        "shop": 3.0
+    }
     os.close(memory)
 
 
@@ -276,9 +268,7 @@ def test_history_holds_only_the_last_hour(office: AdminHarness) -> None:
     assert office.get("/v1/traffic").plain["columns"] == list(COLUMNS)
 
 
-def test_one_exception_does_not_stop_the_history(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_one_exception_does_not_stop_the_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     again = threading.Event()
     turns = 0
 

@@ -25,20 +25,12 @@ def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: boo
             "X_Forwarded_For",
             "X-Real-IP",
         ):
-            for path in (
-                "/v1/status",
-                "/v1/cluster/backup",
-                "/metrics",
-                "/v1/events",
-                "/v1/session",
-            ):
+            for path in ("/v1/status", "/v1/cluster/backup", "/metrics", "/v1/events", "/v1/session"):
                 fields: dict[str, Any] = {field: "1.1 somebody"}
                 answer = office.get(path, **fields)
                 assert (answer.status, answer.code) == (401, "unauthorized"), (field, path)
                 assert "proxy" in answer.plain["detail"]
-        assert (
-            office.ask("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", {}, Via="x").status == 401
-        )
+        assert office.ask("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", {}, Via="x").status == 401
         assert office.ask("POST", "/v1/session", {}, Via="x").status == 401
 
 

@@ -46,9 +46,7 @@ def test_weight_is_limited(office: AdminHarness) -> None:
     assert "at most 5" in refused.plain["detail"]
 
 
-def test_address_rejection_does_not_reveal_what_a_name_resolves_to(
-    office: AdminHarness,
-) -> None:
+def test_address_rejection_does_not_reveal_what_a_name_resolves_to(office: AdminHarness) -> None:
     near = office.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
     named = office.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
 

@@ -28,10 +28,7 @@ def test_config_is_rolled_out_shown_and_rolled_back(office: AdminHarness) -> Non
     assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
     assert rollout["confirm_by"] == 1.0 + 300
     path = f"/v1/rollouts/{rollout['id']}"
-    assert office.ask("GET", path).plain["members"]["b"] == {
-        "rollout": rollout["id"],
-        "problem": "",
-    }
+    assert office.ask("GET", path).plain["members"]["b"] == {"rollout": rollout["id"], "problem": ""}
     assert office.ask("POST", f"{path}/detach").code == "rollout-finished"
     assert office.ask("POST", f"{path}/confirm").plain["state"] == "active"
     assert office.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
@@ -76,9 +73,7 @@ def test_concurrent_rollout_is_rejected(office: AdminHarness) -> None:
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_invalid_rollout_request_is_rejected(
-    office: AdminHarness, body: dict[str, Any], code: str
-) -> None:
+def test_invalid_rollout_request_is_rejected(office: AdminHarness, body: dict[str, Any], code: str) -> None:
     assert office.ask("POST", "/v1/rollouts", body).code == code
     assert office.instance.store.registry.rollouts == ()
 

@@ -27,10 +27,7 @@ from admin.conftest import (
 from lb.admin import connections, middleware
 from lb.admin.operations import FILES, OPERATIONS, ROLE_PERMISSIONS, Permission, required_permission
 from lb.admin.server import AdminServer, all_operations
-from lb.admin.tokens import (
-    Caller,
-    find_token,
-)
+from lb.admin.tokens import Caller, find_token
 from lb.config.admin import ROLES, Token
 from lb.registry import Actor, BackendFields, PutBackend
 
@@ -124,9 +121,7 @@ def open_office(tmp_path: Path) -> Iterator[AdminHarness]:
 
 
 def lease(office: AdminHarness, key: str = "127.0.0.1:9100") -> None:
-    office.propose(
-        PutBackend(upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(ttl=15.0))
-    )
+    office.propose(PutBackend(upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(ttl=15.0)))
 
 
 # --- Roles ------------------------------------------------------------------------------------
@@ -208,8 +203,7 @@ def test_missing_token_is_401_with_a_hint(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    "header",
-    ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"],
+    "header", ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"]
 )
 def test_a_wrong_token_is_401(office: AdminHarness, header: str) -> None:
     answer = office.get("/v1/status", Authorization=header)
@@ -383,9 +377,7 @@ def test_any_bytes_get_a_valid_response(
     office: AdminHarness, operation: tuple[str, str], data: bytes
 ) -> None:
     method, path = operation
-    answer = office.ask(
-        method, concrete(path), data=data, Content_Type="application/json", **bearer("admin")
-    )
+    answer = office.ask(method, concrete(path), data=data, Content_Type="application/json", **bearer("admin"))
     assert sound(answer)
 
 
@@ -424,9 +416,7 @@ def test_a_body_that_is_too_large_is_413(office: AdminHarness) -> None:
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_a_body_that_is_too_slow_is_408(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_body_that_is_too_slow_is_408(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(middleware, "BODY_TIMEOUT_S", 0.2)
     monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (
@@ -462,9 +452,7 @@ def test_forged_browser_requests_are_rejected(
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_unauthenticated_body_is_not_read(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unauthenticated_body_is_not_read(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """401 is sent first, so that a caller without a token cannot exhaust memory."""
     monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (

@@ -24,21 +24,8 @@ from admin.conftest import (
     with_admin,
 )
 from lb.admin.events import TICK_S
-from lb.admin.sessions import (
-    COOKIE,
-    KEY_HEADER,
-    KEY_PARAM,
-    PER_TOKEN_MAX,
-    SESSION_TTL_S,
-    SessionStore,
-)
-from lb.admin.tokens import (
-    ADDRESSES_MAX,
-    INVALID_TOKENS_MAX,
-    LOCKOUT_WINDOW_S,
-    LOG_INTERVAL_S,
-    TokenLockout,
-)
+from lb.admin.sessions import COOKIE, KEY_HEADER, KEY_PARAM, PER_TOKEN_MAX, SESSION_TTL_S, SessionStore
+from lb.admin.tokens import ADDRESSES_MAX, INVALID_TOKENS_MAX, LOCKOUT_WINDOW_S, LOG_INTERVAL_S, TokenLockout
 from lb.config.admin import Token
 
 
@@ -286,9 +273,7 @@ def test_event_stream_ends_when_its_token_is_revoked(office: AdminHarness, by: s
             else:
                 left = [each for each in tokens() if each.name != "read"]
                 if by == "lesser role":
-                    register = Token(
-                        name="read", token=TOKENS["read"], role="register", upstreams=["app"]
-                    )
+                    register = Token(name="read", token=TOKENS["read"], role="register", upstreams=["app"])
                     left.append(register)
                 office.instance.config = with_admin(office.instance.config, tokens=left)
             rest = response.read().decode()

@@ -90,9 +90,7 @@ def test_split_update_is_conditional_on_the_version_read(office: AdminHarness) -
         (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
     ],
 )
-def test_invalid_split_is_rejected(
-    office: AdminHarness, words: list[str], status: int, says: str
-) -> None:
+def test_invalid_split_is_rejected(office: AdminHarness, words: list[str], status: int, says: str) -> None:
     result = run(office, *words)
 
     assert (result.exit_code, says in result.stderr) == (status, True), result.stderr

@@ -40,9 +40,7 @@ class TlsOffice(AdminHarness):
         await self.instance.apply_file()
         await self.certificates.prepare(self.instance.config)
         self.certificates.activate(self.instance.config)
-        self.admin = AdminServer(
-            self.instance, lambda: self.certificates.admin_context(self.instance.config)
-        )
+        self.admin = AdminServer(self.instance, lambda: self.certificates.admin_context(self.instance.config))
         self._probe = ProbeServer(self.instance, self.admin.alarms)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
@@ -54,9 +52,7 @@ class TlsOffice(AdminHarness):
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if data is not None:
             named["Content-Type"] = "application/json"
-        connection = http.client.HTTPSConnection(
-            "127.0.0.1", self.port, timeout=PATIENCE, context=context
-        )
+        connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=PATIENCE, context=context)
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:
@@ -102,9 +98,7 @@ def test_plain_http_on_the_tls_port_is_closed_silently(tmp_path: Path) -> None:
         assert office.securely(client(), "GET", "/").status == 200
 
 
-def test_failed_handshakes_use_no_connection_slots(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_handshakes_use_no_connection_slots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 3)
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         for _ in range(4):

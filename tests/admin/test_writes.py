@@ -223,12 +223,7 @@ def test_weight_may_be_an_integral_float(office: AdminHarness) -> None:
         (FIRST, {"name": "other"}, "bad-request", "the path"),
         (FIRST, {"address": 3}, "bad-request", "string"),
         (f"{APP}/backends/no%20address", {}, "bad-request", "port"),
-        (
-            f"{APP}/backends/%2E%2E",
-            {"address": "127.0.0.1:1"},
-            "invalid",
-            "not a valid backend address",
-        ),
+        (f"{APP}/backends/%2E%2E", {"address": "127.0.0.1:1"}, "invalid", "not a valid backend address"),
         (f"{APP}/backends/10.0.0.1:99999", {}, "bad-request", "99999"),
         (f"{APP}/backends/srv:%2F%2Fa", {}, "bad-request", "not a valid SRV address"),
         ("/v1/upstreams/nope/backends/127.0.0.1:1", {}, "not-found", "nope"),
@@ -271,9 +266,7 @@ class FailingStore:
         (NotStored("the disk is full", "make room"), 503, "not-applied"),
     ],
 )
-def test_failed_commit_is_reported(
-    office: AdminHarness, error: Exception, status: int, code: str
-) -> None:
+def test_failed_commit_is_reported(office: AdminHarness, error: Exception, status: int, code: str) -> None:
     office.instance.store = FailingStore(office.instance.store.registry, error)
 
     answer = office.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")

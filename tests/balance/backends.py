@@ -81,9 +81,7 @@ def end(balancer: Balancer[Backend], backend: Backend, seconds: float = 0.05) ->
         balancer.observe(backend, seconds, 1.0)
 
 
-def serve(
-    balancer: Balancer[Backend], count: int, tried: Collection[Backend] = ()
-) -> list[Backend]:
+def serve(balancer: Balancer[Backend], count: int, tried: Collection[Backend] = ()) -> list[Backend]:
     """Send requests sequentially, each with a distinct key."""
     served = []
     for number in range(count):
@@ -96,10 +94,7 @@ def serve(
 
 
 def serve_at_once(
-    balancer: Balancer[Backend],
-    at_once: int,
-    count: int,
-    speed: Callable[[Backend], float] = lambda _: 1.0,
+    balancer: Balancer[Backend], at_once: int, count: int, speed: Callable[[Backend], float] = lambda _: 1.0
 ) -> Counter[str]:
     """Keep `at_once` requests in flight, with similar latency on every backend."""
     rng = random.Random(5)

@@ -83,9 +83,7 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
     fact: str, failures: set[Failure]
 ) -> None:
     changed = {
-        each
-        for each in FAILURES
-        if classify_outcome(each, **{fact: True}) is not classify_outcome(each)
+        each for each in FAILURES if classify_outcome(each, **{fact: True}) is not classify_outcome(each)
     }
     assert changed == failures
     assert {classify_outcome(each, **{fact: True}) for each in failures} == {NO_BLAME}
@@ -106,7 +104,4 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
     ],
 )
 def test_stream_resets_are_classified(code: int, said: str, failure: Failure) -> None:
-    assert (
-        classify_stream_reset(code, responded=said == "answered", has_deadline=said == "timed")
-        is failure
-    )
+    assert classify_stream_reset(code, responded=said == "answered", has_deadline=said == "timed") is failure

@@ -92,9 +92,7 @@ def test_shares_stay_near_weights_under_load(policy: str, at_once: int, weights:
     assert off < (0.12 if policy in {"two_choices", "peak_ewma"} else 0.03)
 
 
-candidates = st.lists(
-    st.tuples(st.integers(0, 12), st.booleans(), st.integers(0, 3)), min_size=0, max_size=8
-)
+candidates = st.lists(st.tuples(st.integers(0, 12), st.booleans(), st.integers(0, 3)), min_size=0, max_size=8)
 
 
 @every_policy
@@ -103,9 +101,7 @@ candidates = st.lists(
 def test_pick_returns_only_eligible_backends(
     policy: str, some: list[tuple[int, bool, int]], picks: list[int], seed: int
 ) -> None:
-    backends = [
-        Backend(f"b{number}", weight, backup) for number, (weight, backup, _) in enumerate(some)
-    ]
+    backends = [Backend(f"b{number}", weight, backup) for number, (weight, backup, _) in enumerate(some)]
     for backend, (_, _, in_flight) in zip(backends, some, strict=True):
         backend.in_flight = in_flight
     balancer = make_balancer(policy, backends, random.Random(seed))
@@ -256,9 +252,7 @@ def test_swap_at_every_pick_keeps_the_distribution_fair(policy: str) -> None:
     balancer = make_balancer(policy, backends, random.Random(1))
     served: Counter[str] = Counter()
     for number in range(900):
-        balancer = make_balancer(
-            policy, backends + extra * (number % 2), random.Random(number), balancer
-        )
+        balancer = make_balancer(policy, backends + extra * (number % 2), random.Random(number), balancer)
         served[serve(balancer, 1)[0].key] += 1
 
     del served["x"]
@@ -276,8 +270,7 @@ def test_swap_of_a_large_pool_preserves_turns() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gone", "joins", "then"),
-    [("", "", "b c a"), ("b", "", "c a c"), ("a", "", "b c b"), ("", "d", "b c d")],
+    ("gone", "joins", "then"), [("", "", "b c a"), ("b", "", "c a c"), ("a", "", "b c b"), ("", "d", "b c d")]
 )
 def test_next_backend_stays_next_after_a_swap(gone: str, joins: str, then: str) -> None:
     backends = backends_of("a b c")
@@ -305,8 +298,6 @@ def test_weight_changed_in_place_applies_after_a_swap(policy: str) -> None:
 
 @pytest.mark.parametrize("policy", sorted(set(POLICIES) - {"hash"}))
 def test_workers_start_with_different_backends(policy: str) -> None:
-    starts = {
-        serve(make_balancer(policy, many(10), random.Random(seed)), 1)[0].key for seed in range(40)
-    }
+    starts = {serve(make_balancer(policy, many(10), random.Random(seed)), 1)[0].key for seed in range(40)}
 
     assert len(starts) > 5

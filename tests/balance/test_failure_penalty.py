@@ -55,8 +55,6 @@ def test_fast_failing_backend_gets_no_more_than_its_share(policy: str, seconds: 
             failed += 1
             places.add_failure(failed, now)
             balancer.observe(bad, max(seconds, bad.latency), now)
-        heappush(
-            ends, (now + 0.001, number, None) if picked is bad else (now + seconds, number, picked)
-        )
+        heappush(ends, (now + 0.001, number, None) if picked is bad else (now + seconds, number, picked))
 
     assert failed < 6000 / 3

@@ -15,11 +15,7 @@ from lb.model import Health, State
 
 # --- Checkup: + is a passed check, - a failed one; the status after each ----------------------
 
-LETTERS = {
-    Health.HEALTHY: "h",
-    Health.UNHEALTHY: "u",
-    Health.CHECKING: "c",
-}
+LETTERS = {Health.HEALTHY: "h", Health.UNHEALTHY: "u", Health.CHECKING: "c"}
 
 
 @pytest.mark.parametrize(
@@ -65,9 +61,7 @@ def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdict
         (Health.UNHEALTHY, "++", False),
     ],
 )
-def test_checks_are_faster_during_a_status_transition(
-    start: Health, checks: str, hurries: bool
-) -> None:
+def test_checks_are_faster_during_a_status_transition(start: Health, checks: str, hurries: bool) -> None:
     checkup = HealthState(rise=2, fall=3, state=start)
     for check in checks:
         checkup.record(check == "+", "", 0.0)
@@ -137,9 +131,7 @@ def health_changes(text: str) -> list[tuple[Endpoint, Health]]:
         name, _, health = word.partition("=")
         name, _, state = name.partition("/")
         name, _, weight = name.partition("*")
-        endpoint = Endpoint(
-            name.rstrip("+"), int(weight or 1), State(state or "active"), name.endswith("+")
-        )
+        endpoint = Endpoint(name.rstrip("+"), int(weight or 1), State(state or "active"), name.endswith("+"))
         made.append((endpoint, HEALTHS[health]))
     return made
 
@@ -262,12 +254,7 @@ def test_eligibility_is_not_quadratic_in_ejected_backends() -> None:
 
 @given(
     some=st.lists(
-        st.tuples(
-            st.integers(0, 5),
-            st.sampled_from(State),
-            st.booleans(),
-            st.sampled_from(Health),
-        ),
+        st.tuples(st.integers(0, 5), st.sampled_from(State), st.booleans(), st.sampled_from(Health)),
         max_size=8,
     ),
     panic=st.floats(0, 1),

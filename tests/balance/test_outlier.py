@@ -52,12 +52,7 @@ def test_zero_errors_disables_detection() -> None:
     [
         ("a b", "", 0.5, ""),
         ("a b c d", "b", 0.5, ""),
-        (
-            "a b c d",
-            "b c",
-            0.5,
-            "outlier.ejected_max is reached: 2 of 4 backends are already ejected",
-        ),
+        ("a b c d", "b c", 0.5, "outlier.ejected_max is reached: 2 of 4 backends are already ejected"),
         ("a b c", "b", 0.5, "outlier.ejected_max is reached: 1 of 3 backends are already ejected"),
         ("a b c d e f g h i j", "", 0.01, ""),  # One ejection is always allowed.
         ("a b", "", 0.0, "outlier.ejected_max is 0%"),
@@ -75,9 +70,7 @@ def test_ejection_limits(pool: str, ejected: str, share: float, words: str) -> N
 
 
 def eject(ejections: Ejections, now: float, *, jitter: random.Random = NO_JITTER) -> Ejection:
-    made = ejections.eject(
-        "a", "connect", 0, rule=RULE, pool={"a": True, "b": True}, now=now, rng=jitter
-    )
+    made = ejections.eject("a", "connect", 0, rule=RULE, pool={"a": True, "b": True}, now=now, rng=jitter)
     assert isinstance(made, Ejection)
     return made
 
@@ -113,9 +106,7 @@ def test_ejection_count_is_kept_until_it_expires() -> None:
 def test_failed_trial_ejects_again_regardless_of_the_cap() -> None:
     ejections = Ejections()
     made = eject(ejections, 0.0)
-    again = ejections.eject(
-        "a", "status", 1, rule=RULE, pool={"a": True}, now=made.until, rng=NO_JITTER
-    )
+    again = ejections.eject("a", "status", 1, rule=RULE, pool={"a": True}, now=made.until, rng=NO_JITTER)
     assert isinstance(again, Ejection)
     assert (again.times, again.cause, again.slot) == (2, "status", 1)
 
@@ -149,8 +140,7 @@ def test_removed_backends_are_forgotten() -> None:
 
 
 Events = st.lists(
-    st.tuples(st.sampled_from("abcdef"), st.sampled_from(["fail", "end"]), st.floats(0.0, 30.0)),
-    max_size=60,
+    st.tuples(st.sampled_from("abcdef"), st.sampled_from(["fail", "end"]), st.floats(0.0, 30.0)), max_size=60
 )
 
 

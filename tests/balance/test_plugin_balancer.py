@@ -81,9 +81,7 @@ def test_plugin_policy_picks_the_backend() -> None:
 
 
 @pytest.mark.parametrize("policy", [None, Fails])
-def test_round_robin_replaces_a_failing_or_missing_policy(
-    policy: type[Balancer[Any]] | None,
-) -> None:
+def test_round_robin_replaces_a_failing_or_missing_policy(policy: type[Balancer[Any]] | None) -> None:
     assert sorted(picks(policy, 3)) == ["a", "b", "c"]
 
 

@@ -69,9 +69,7 @@ def test_large_weights_are_interleaved_without_a_full_schedule() -> None:
     acts=st.lists(st.integers(0, 20), max_size=60),
     seed=st.integers(0, 9),
 )
-def test_least_requests_picks_the_least_loaded_backend(
-    start: list[int], acts: list[int], seed: int
-) -> None:
+def test_least_requests_picks_the_least_loaded_backend(start: list[int], acts: list[int], seed: int) -> None:
     backends = many(len(start))
     for backend, in_flight in zip(backends, start, strict=True):
         backend.in_flight = in_flight

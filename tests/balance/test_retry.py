@@ -14,13 +14,7 @@ from lb.balance.retry import (
     may_retry,
 )
 
-UNSENT = (
-    Failure.REFUSED,
-    Failure.CONNECT_TIMEOUT,
-    Failure.TLS,
-    Failure.LIMITED,
-    Failure.UNPROCESSED,
-)
+UNSENT = (Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED)
 LOST = (Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS)
 NEVER = (Failure.TIMEOUT, Failure.BAD_RESPONSE, Failure.DEADLINE)
 
@@ -33,9 +27,7 @@ NEVER = (Failure.TIMEOUT, Failure.BAD_RESPONSE, Failure.DEADLINE)
 def test_retry_decision_for_every_case(
     failure: Failure, wrote: bool, idempotent: bool, replayable: bool, begun: bool
 ) -> None:
-    allowed = may_retry(
-        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=begun
-    )
+    allowed = may_retry(failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=begun)
 
     if begun or not replayable or failure in NEVER:
         assert not allowed

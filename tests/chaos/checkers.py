@@ -103,9 +103,7 @@ def _check_keys(told: Iterable[Told], calls: Mapping[str, Call]) -> Iterator[str
 def _check_writes(history: History) -> Iterator[str]:
     """Check across upstreams that a write's revision exceeds those of all earlier writes."""
     writes = [
-        call
-        for call in history.calls
-        if call.end is End.OK and call.kind is not Kind.READ and call.done
+        call for call in history.calls if call.end is End.OK and call.kind is not Kind.READ and call.done
     ]
     by_return = sorted(writes, key=lambda call: call.returned)
     newest: Call | None = None

@@ -197,11 +197,7 @@ class Proxy:
             await asyncio.wait_for(self._changed.wait(), seconds)
 
     async def _accept(
-        self,
-        name: str,
-        target: tuple[str, int],
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
+        self, name: str, target: tuple[str, int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -282,12 +278,7 @@ class _Passage:
             return  # The target is not listening, so the source sees a reset.
         self._ends.append(answerer)
         there = _Way(self._proxy, out, self._dialer.reader, answerer.writer)
-        back = _Way(
-            self._proxy,
-            self._proxy.link(self.to, self.frm),
-            answerer.reader,
-            self._dialer.writer,
-        )
+        back = _Way(self._proxy, self._proxy.link(self.to, self.frm), answerer.reader, self._dialer.writer)
         works = [asyncio.ensure_future(work) for way in (there, back) for work in way.works()]
         try:
             # EOF is delayed like data. The connection ends once either EOF has been forwarded.
@@ -307,11 +298,7 @@ class _Way:
     """One direction of a connection, with its queue of data to forward."""
 
     def __init__(
-        self,
-        proxy: Proxy,
-        link: Link,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
+        self, proxy: Proxy, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self._proxy = proxy
         self._link = link

@@ -111,9 +111,7 @@ class Crowd:
             watcher.finish()
         for watcher in self._watchers:
             watcher.join(CALM_SECONDS)
-        wrong += find_violations(
-            self.notes.history, [each.watched for each in self._watchers], newest
-        )
+        wrong += find_violations(self.notes.history, [each.watched for each in self._watchers], newest)
         for watcher in self._watchers:
             wrong += watcher.surprises
             self.notes.counts.update({f"watch {how}": n for how, n in watcher.resumed.items()})
@@ -186,13 +184,7 @@ def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outc
         wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
         seconds = time.monotonic() - started
         return Outcome(
-            seed,
-            crowd.notes.completed,
-            seconds,
-            wrong,
-            lookout.leaders,
-            proxy.fired,
-            crowd.notes.counts,
+            seed, crowd.notes.completed, seconds, wrong, lookout.leaders, proxy.fired, crowd.notes.counts
         )
 
 

@@ -140,9 +140,7 @@ def _revisions_go_back(group: Group) -> None:
         (_revisions_go_back, "went back in time"),
     ],
 )
-def test_corrupted_history_is_reported(
-    group: Group, spoil: Callable[[Group], None], says: str
-) -> None:
+def test_corrupted_history_is_reported(group: Group, spoil: Callable[[Group], None], says: str) -> None:
     spoil(group)
     assert says in "\n".join(group.violations())
 
@@ -155,17 +153,11 @@ def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> N
         find_violations(group.history, [good, bad], group.revision)
     )
     bad.told = told[:5] + told[4:]
-    assert "received revision" in "\n".join(
-        find_violations(group.history, [good, bad], group.revision)
-    )
+    assert "received revision" in "\n".join(find_violations(group.history, [good, bad], group.revision))
     bad.told = told[:-1]
-    assert "received events up to" in "\n".join(
-        find_violations(group.history, [good, bad], group.revision)
-    )
+    assert "received events up to" in "\n".join(find_violations(group.history, [good, bad], group.revision))
     bad.told = [*told[:-1], Told(told[-1].revision, "c9.9", ("u0/x",))]
-    assert "told in two ways" in "\n".join(
-        find_violations(group.history, [good, bad], group.revision)
-    )
+    assert "told in two ways" in "\n".join(find_violations(group.history, [good, bad], group.revision))
 
 
 def test_search_that_exceeds_its_limit_is_not_a_pass(group: Group) -> None:

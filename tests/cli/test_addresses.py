@@ -32,9 +32,7 @@ from lb.cli.admin_client import normalize_admin_address
         ('x = = y\n[listener.a]\naddress = "127.0.0.1:2"\n', None),
     ],
 )
-def test_admin_address_is_read_from_a_config_file(
-    tmp_path: Path, text: str, address: str | None
-) -> None:
+def test_admin_address_is_read_from_a_config_file(tmp_path: Path, text: str, address: str | None) -> None:
     path = tmp_path / "some.toml"
     path.write_text(text)
 
@@ -45,9 +43,7 @@ def test_config_with_tls_supplies_the_expected_certificate(tmp_path: Path) -> No
     path = tmp_path / "lb.toml"
     path.write_text('[admin]\ntls = { cert = "a.pem", key = "a.key" }\n')
 
-    assert read_admin_endpoint(str(path)) == AdminEndpoint(
-        "127.0.0.1:9900", str(tmp_path / "a.pem")
-    )
+    assert read_admin_endpoint(str(path)) == AdminEndpoint("127.0.0.1:9900", str(tmp_path / "a.pem"))
 
 
 def test_admin_address_is_read_from_included_files(tmp_path: Path) -> None:
@@ -118,10 +114,7 @@ def test_token_is_stripped_of_its_newline_and_never_printed() -> None:
         fake.says("GET /v1/upstreams", {"upstreams": []})
         admin = fake.address
         for end in ("\n", "\r\n", " "):
-            assert (
-                run("upstream", "list", LB_TOKEN=f"secret-of-ours{end}", LB_ADMIN=admin).exit_code
-                == 0
-            )
+            assert run("upstream", "list", LB_TOKEN=f"secret-of-ours{end}", LB_ADMIN=admin).exit_code == 0
             assert fake.last("GET").headers["Authorization"] == "Bearer secret-of-ours"
         wrong = run("upstream", "list", LB_TOKEN="secret-of-ours\u2019", LB_ADMIN=admin)
     assert wrong.exit_code == 4

@@ -148,9 +148,7 @@ def test_down_member_does_not_block_a_drain(monkeypatch: pytest.MonkeyPatch) -> 
         words = ("backend", "drain", "app", "x:1", "--wait", "60s")
         result = run(*words, LB_ADMIN=fake.address)
     assert result.exit_code == 0
-    assert result.stderr.endswith(
-        "x:1 has no requests left; unreachable instances were not checked: b\n"
-    )
+    assert result.stderr.endswith("x:1 has no requests left; unreachable instances were not checked: b\n")
 
 
 def test_drain_without_a_quorum_suggests_an_alternative() -> None:

@@ -76,10 +76,7 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["backend", "set", "app", "x:1"], "nothing to set"),
         (["run", "--listen", ":8080"], "--listen needs a backend"),
         (["run", "--to", "127.0.0.1:80"], "--to and --files need an address"),
-        (
-            ["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"],
-            "either a config file or these options",
-        ),
+        (["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"], "either a config file or these options"),
         (["run", "--tls", "a.org"], "--tls needs a backend"),
         (["run", "--listen", ":1", "--to", "a:1", "--http", ":80"], "require --tls"),
         (["run", "--tls", "*.a.org", "--to", "a:1"], "ACME DNS challenge"),
@@ -318,9 +315,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
     assert [each.path for each in fake.asked[1:]] == ["/livez"] * 3
 
 
-def test_stop_waits_for_a_local_process_to_exit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_waits_for_a_local_process_to_exit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.cli.lifecycle.STOP_MARGIN_S", 0.0)
     (tmp_path / "lb").write_text("import sys; print(flush=True); sys.stdin.read()")
     words = [sys.executable, str(tmp_path / "lb"), "run"]
@@ -598,19 +593,14 @@ def test_drift_from_the_config_file_is_shown_with_its_author(office: AdminHarnes
     first, second = result.stdout.splitlines()
     assert "127.0.0.1:9001: state is draining in the running instance, but active in" in first
     assert "but active in the config file (changed by a via api " in first
-    assert (
-        "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api "
-        in second
-    )
+    assert "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api " in second
 
 
 def test_sync_sends_a_request(office: AdminHarness) -> None:
     assert run("config", "sync", "--dry-run", office=office).exit_code == 0
 
 
-@pytest.mark.parametrize(
-    ("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")]
-)
+@pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")])
 def test_durations_are_formatted_for_humans(seconds: float, text: str) -> None:
     assert format_age(seconds) == text
 

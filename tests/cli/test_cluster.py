@@ -92,20 +92,11 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
         (group("alone", quorum=True, members=[]), "one voter"),
         (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
         (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
-        (
-            group(members=[member("a"), member("d", "learner", lag=120)]),
-            "d is a learner, 120 entries behind",
-        ),
-        (
-            group(members=[member("a"), member("b", last_contact_ms=12_000)]),
-            "b has not responded for 12s",
-        ),
+        (group(members=[member("a"), member("d", "learner", lag=120)]), "d is a learner, 120 entries behind"),
+        (group(members=[member("a"), member("b", last_contact_ms=12_000)]), "b has not responded for 12s"),
         (group(members=[member("a"), member("b", lag=1000)]), "b is 1000 entries behind"),
         (group(downgrade_window_s=2400), "the last upgrade can be rolled back for another 40m"),
-        (
-            group(members=[member("a"), member("b", config_hash="ffffffff")]),
-            "the members' configs differ",
-        ),
+        (group(members=[member("a"), member("b", config_hash="ffffffff")]), "the members' configs differ"),
         (
             group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
             "no cluster yet: waiting for b, c; until then, this instance uses the backends",
@@ -115,10 +106,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
             group("no-quorum", leader="", age_s=75.0),
             "still routed with the last known backends, last confirmed 1m 15s ago (revision 17)",
         ),
-        (
-            group("no-quorum", members=[member("a"), member("b", live=False)]),
-            "not responding: b",
-        ),
+        (group("no-quorum", members=[member("a"), member("b", live=False)]), "not responding: b"),
         (group("no-quorum"), "lb cluster recover --lost"),
         (group("forming", detail="the name b is taken", members=[]), "the name b is taken"),
         (group("removed"), "delete raft/ in its data_dir"),
@@ -127,10 +115,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
             "write-ahead log is damaged: raft/wal-7.log, at offset 4096",
         ),
         (group("halted", detail="an unknown command"), "an unknown command"),
-        (
-            group("of-tomorrow"),
-            "of-tomorrow: this version of the CLI does not recognize that state",
-        ),
+        (group("of-tomorrow"), "of-tomorrow: this version of the CLI does not recognize that state"),
     ],
 )
 def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
@@ -192,15 +177,9 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group(), ""),
         (group("alone", quorum=True), ""),
         (group(detail="c: no contact, and no other"), "c: no contact"),
-        (
-            group("forming", revision=0),
-            "no cluster yet: routing with the backends in the config file",
-        ),
+        (group("forming", revision=0), "no cluster yet: routing with the backends in the config file"),
         (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
-        (
-            group("no-quorum", age_s=75.0),
-            "NO QUORUM: routing with the LAST KNOWN backends",
-        ),
+        (group("no-quorum", age_s=75.0), "NO QUORUM: routing with the LAST KNOWN backends"),
         (group(quorum=False), "NO QUORUM"),
         (group("removed"), "REMOVED"),
         (group("damaged"), "WRITE-AHEAD LOG IS DAMAGED"),
@@ -238,9 +217,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
     moved = run(fake, "cluster", "transfer-leader", "b")
     assert moved.stderr == "b is now the leader\n"
     assert fake.last("POST").plain == {"to": "b"}
-    assert json.loads(run(fake, "cluster", "transfer-leader", "-o", "json").stdout) == {
-        "leader": "b"
-    }
+    assert json.loads(run(fake, "cluster", "transfer-leader", "-o", "json").stdout) == {"leader": "b"}
     assert fake.last("POST").plain == {}
 
 
@@ -298,14 +275,8 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
         {"name": "two", "address": "x:2", "weight": 3, "state": "draining"},
     ]
     members = {
-        "a": {
-            "revision": 17,
-            "backends": {"x:1": {"health": "healthy", "usable": True, "in_flight": 2}},
-        },
-        "b": {
-            "revision": 16,
-            "backends": {"two": {"health": "unhealthy", "usable": True, "in_flight": 0}},
-        },
+        "a": {"revision": 17, "backends": {"x:1": {"health": "healthy", "usable": True, "in_flight": 2}}},
+        "b": {"revision": 16, "backends": {"two": {"health": "unhealthy", "usable": True, "in_flight": 0}}},
         "c": {"error": "it does not answer"},
     }
     plain = {"revision": 17, "panic": False, "backends": backends, "leaving": []}
@@ -361,9 +332,7 @@ def entry(address: str, **more: Any) -> dict[str, Any]:
     return {"address": address, "weight": 1, "state": "active", "changed": changed, **more}
 
 
-def test_backup_is_written_completely_and_readable_only_by_its_owner(
-    fake: FakeAdmin, tmp_path: Path
-) -> None:
+def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeAdmin, tmp_path: Path) -> None:
     fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
 
     result = run(fake, "cluster", "backup", "here.json")
@@ -393,11 +362,7 @@ def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: P
     done = run(fake, "cluster", "restore", "there.json", "--yes", "--note", "back")
 
     assert dry.exit_code == 0
-    assert dry.stdout.splitlines() == [
-        "~ app: x:1: weight 1 -> 3",
-        "- app: x:2",
-        "+ app: x:3",
-    ]
+    assert dry.stdout.splitlines() == ["~ app: x:1: weight 1 -> 3", "- app: x:2", "+ app: x:3"]
     assert "dry run" in dry.stderr
     assert unasked.exit_code == 2
     assert done.exit_code == 0
@@ -457,9 +422,7 @@ def test_certificates_share_one_ca_and_carry_the_member_name(tmp_path: Path) -> 
     second = run(None, "cluster", "cert", "b", "--ca-dir", "ca", "-o", "json")
 
     assert first.exit_code == 0
-    assert first.stdout == (
-        '[cluster]\ntls = { cert = "a.pem", key = "a.key", ca = "cluster-ca.pem" }\n'
-    )
+    assert first.stdout == ('[cluster]\ntls = { cert = "a.pem", key = "a.key", ca = "cluster-ca.pem" }\n')
     assert "created the cluster CA" in first.stderr
     assert json.loads(second.stdout)["new_ca"] is False
     ca = x509.load_pem_x509_certificate((tmp_path / "ca/cluster-ca.pem").read_bytes())

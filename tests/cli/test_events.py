@@ -142,9 +142,7 @@ def test_prematurely_closed_stream_is_not_treated_as_complete(fake: FakeAdmin) -
     assert "--from 5" in result.stderr
 
 
-def test_following_resumes_at_the_last_event(
-    fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_following_resumes_at_the_last_event(fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """The stream is closed with a reason, cut mid-event, refused temporarily, then resumed."""
     monkeypatch.setattr(events, "RECONNECT_DELAYS_S", (0.0,))
     fake.answers["GET", "/v1/events"] = [

@@ -21,8 +21,7 @@ def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
         finally:
             connection.close()
         assert theirs.recv(1000) == (
-            b"POST /v1/x HTTP/1.1\r\nHost: a.example:9900\r\nAccept: */*\r\n"
-            b"Content-Length: 2\r\n\r\n{}"
+            b"POST /v1/x HTTP/1.1\r\nHost: a.example:9900\r\nAccept: */*\r\nContent-Length: 2\r\n\r\n{}"
         )
     return status, body
 

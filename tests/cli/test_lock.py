@@ -53,9 +53,7 @@ def test_command_runs_under_the_lock_and_its_exit_status_is_returned(office: Adm
     result = run("run", NAME, "--", "sh", "-c", script)
 
     assert result.exit_code == 7
-    taken = next(
-        each for each in office.instance.memory_store.proposed if isinstance(each, AcquireLock)
-    )
+    taken = next(each for each in office.instance.memory_store.proposed if isinstance(each, AcquireLock))
     assert taken.owner.endswith(": sh")
     assert int(Path("token").read_text()) == office.instance.store.registry.revision - 1
     assert office.instance.store.registry.locks == {}
@@ -78,9 +76,7 @@ def test_disconnected_holder_is_stopped_before_the_lock_expires(office: AdminHar
     """SIGTERM comes first, then SIGKILL for the command and its children if they ignore it."""
     office.instance.cluster.error = NoQuorum("the group has no leader")
     began = time.monotonic()
-    script = (
-        'trap "echo told >> out" TERM; (sleep 60; echo late >> out) & while :; do sleep 1; done'
-    )
+    script = 'trap "echo told >> out" TERM; (sleep 60; echo late >> out) & while :; do sleep 1; done'
 
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", script)
 

@@ -28,9 +28,7 @@ BACKEND = "app 127.0.0.1:9001"
 TYPED = {
     **dict.fromkeys(("check", "config diff", "config show", "config sync", "status"), ""),
     **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
-    **dict.fromkeys(
-        ("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""
-    ),
+    **dict.fromkeys(("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""),
     **dict.fromkeys(("rollout status", "rollout history", "rollout confirm"), ""),
     **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list"), ""),
     **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "disable", "remove")},
@@ -99,9 +97,7 @@ def test_no_command_prints_untrusted_terminal_escapes(
     assert office.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
     assert office.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
     parse = admin_client._parse_json
-    monkeypatch.setattr(
-        admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address))
-    )
+    monkeypatch.setattr(admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address)))
     repeated, wrong = 0, []
     for words, typed in TYPED.items():
         printed = run(*words.split(), *typed.split(), "-o", output, office=office)

@@ -37,9 +37,7 @@ def test_run_without_a_config_file_generates_one(tmp_path: Path) -> None:
         render_config((":8080",), ("a",), None)
 
 
-def test_run_directory_is_protected_from_tmp_cleanup(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_run_directory_is_protected_from_tmp_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
     """systemd-tmpfiles deletes entries older than ten days from /tmp unless they are locked."""
     seen = []
 
@@ -78,9 +76,7 @@ def test_run_can_serve_a_directory(tmp_path: Path, to: tuple[str, ...]) -> None:
 
 
 def test_tls_without_a_config_file_listens_on_the_standard_ports(tmp_path: Path) -> None:
-    tls = build_tls_setup(
-        ["www.a.org", "a.org"], (), None, None, {"STATE_DIRECTORY": str(tmp_path)}
-    )
+    tls = build_tls_setup(["www.a.org", "a.org"], (), None, None, {"STATE_DIRECTORY": str(tmp_path)})
     tls.prepare(tmp_path / "state")
     path = tmp_path / "made.toml"
     text = render_config((), ("127.0.0.1:9001",), None, tls)
@@ -90,10 +86,7 @@ def test_tls_without_a_config_file_listens_on_the_standard_ports(tmp_path: Path)
 
     assert loaded.warnings == ()
     listeners = loaded.config.listener
-    assert {name: each.address for name, each in listeners.items()} == {
-        "plain": [":80"],
-        "main": [":443"],
-    }
+    assert {name: each.address for name, each in listeners.items()} == {"plain": [":80"], "main": [":443"]}
     assert [each.acme for each in listeners["main"].tls] == [["www.a.org", "a.org"]]
     assert (tmp_path / "state/acme").resolve() == tmp_path / "acme", "it outlives the run"
 
@@ -124,8 +117,7 @@ def test_public_names_use_acme_and_internal_names_a_private_ca() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "word"),
-    [("", ".venv/bin/lb"), ("{bin}", "lb"), ("/usr/bin", ".venv/bin/lb")],
+    ("path", "word"), [("", ".venv/bin/lb"), ("{bin}", "lb"), ("/usr/bin", ".venv/bin/lb")]
 )
 def test_demo_suggests_the_lb_executable_that_is_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, word: str
@@ -163,13 +155,7 @@ def test_free_ports_are_below_or_refused() -> None:
 
 @pytest.mark.parametrize(
     ("target", "body"),
-    [
-        (b"/", b"a\n"),
-        (b"/x?y", b"a\n"),
-        (b"/healthz", b"ok\n"),
-        (b"/bytes/3", b"aaa"),
-        (b"/bytes/x", b"a\n"),
-    ],
+    [(b"/", b"a\n"), (b"/x?y", b"a\n"), (b"/healthz", b"ok\n"), (b"/bytes/3", b"aaa"), (b"/bytes/x", b"a\n")],
 )
 def test_toy_backend_responds_with_its_letter(target: bytes, body: bytes) -> None:
     assert response_body(target, b"a") == body

@@ -101,9 +101,7 @@ def test_files_unreadable_by_the_service_cause_a_warning(folder: Path, barred: s
     result = run("check", "-c", str(folder / "lb.toml"))
     said = " ".join(result.output.split())
     assert result.exit_code == 0, said
-    assert (
-        f"route.site.files: {folder / barred}: permission denied for the user that runs lb" in said
-    )
+    assert f"route.site.files: {folder / barred}: permission denied for the user that runs lb" in said
     command = re.search("`(chgrp [^`]+)`", said)
     assert command, said
     subprocess.run(command[1], shell=True, check=True)

@@ -52,9 +52,7 @@ def what_is_wrong(words: str) -> str:
     path = "lb"
     for word in words.split():
         if word.startswith("-"):
-            options = {
-                each for param in command.params for each in (*param.opts, *param.secondary_opts)
-            }
+            options = {each for param in command.params for each in (*param.opts, *param.secondary_opts)}
             if word not in options | INSTANCE_OPTIONS | {"--help", "-h"}:
                 return f"{path} has no {word}"
         elif isinstance(command, click.Group):
@@ -68,8 +66,6 @@ def what_is_wrong(words: str) -> str:
 
 
 def test_every_command_that_is_advised_exists() -> None:
-    wrong = sorted(
-        {f"{path}: lb{words}: {what}" for path, words in said() if (what := what_is_wrong(words))}
-    )
+    wrong = sorted({f"{path}: lb{words}: {what}" for path, words in said() if (what := what_is_wrong(words))})
     if wrong:
         pytest.fail("\n".join(wrong))

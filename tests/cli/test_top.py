@@ -142,13 +142,9 @@ def terminal(tmp_path: Path) -> Iterator[list[str]]:
 def test_it_works_in_a_terminal(terminal: list[str]) -> None:
     with fake_admin() as fake:
         fake.says("GET /v1/overview", dashboard_fixture.overview())
-        fake.refuses(
-            "PATCH /v1/upstreams/shop/backends/shop-1", 409, "would-empty", "it is the last"
-        )
+        fake.refuses("PATCH /v1/upstreams/shop/backends/shop-1", 409, "would-empty", "it is the last")
         command = [sys.executable, "-m", "lb.cli", "top", "--admin", fake.address]
-        subprocess.run(
-            [*terminal, "new-session", "-d", "-x", "120", "-y", "30", *command], check=True
-        )
+        subprocess.run([*terminal, "new-session", "-d", "-x", "120", "-y", "30", *command], check=True)
 
         shows(terminal, "connection refused")
         type_in(terminal, "Down", "d")

@@ -27,9 +27,7 @@ def run(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize(("config", "workers"), [(VALID, 3), ("[not a config", 0)])
-def test_last_line_reports_the_build_and_the_worker_count(
-    config: str, workers: int, tmp_path: Path
-) -> None:
+def test_last_line_reports_the_build_and_the_worker_count(config: str, workers: int, tmp_path: Path) -> None:
     (tmp_path / "lb.toml").write_text(config)
 
     output = run("upgrade-preflight", str(tmp_path / "lb.toml"))

@@ -111,9 +111,7 @@ class FileStore:
     def __init__(self, data_dir: Path, disk: Disk | None = None) -> None:
         self._disk, self._path = disk or Disk(), data_dir / "registry.json"
         data = self._disk.read(self._path)
-        self.registry = (
-            registry_from_dict(decode_checksummed(data)[1]) if data else Registry(id="0" * 32)
-        )
+        self.registry = registry_from_dict(decode_checksummed(data)[1]) if data else Registry(id="0" * 32)
         self._subscribers: list[OnChange] = []
 
     async def propose(self, command: Command) -> Reply:

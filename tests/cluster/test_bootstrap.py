@@ -12,13 +12,7 @@ from typing import Any, cast
 import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
-from lb.cluster.bootstrap import (
-    DEFAULT_ELECTION,
-    QUERY_INTERVAL_S,
-    QUERY_TIMEOUT_S,
-    Bootstrap,
-    WhoReply,
-)
+from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap, WhoReply
 from lb.cluster.member import ClusterMember, HaltReason
 from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.proposals import RefusedError
@@ -79,9 +73,7 @@ async def test_rejected_bootstrap_request_does_not_run_later(
         assert formation.waiting.awaited == ("b",)
 
 
-async def test_recovering_member_still_reports_that_it_has_a_cluster(
-    tmp_path: Path,
-) -> None:
+async def test_recovering_member_still_reports_that_it_has_a_cluster(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         desk = ClusterOperations(group)

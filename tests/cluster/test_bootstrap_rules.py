@@ -65,9 +65,9 @@ def test_leaderless_cluster_is_awaited_and_not_bootstrapped_again() -> None:
 
 
 def test_cluster_is_also_found_through_a_join_address() -> None:
-    assert decide_join_or_bootstrap(
-        "z", {}, ("h9:1",), {"h9:1": WhoReply("x", "g", "h8:1")}
-    ) == JoinCluster("g", "h8:1")
+    assert decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": WhoReply("x", "g", "h8:1")}) == JoinCluster(
+        "g", "h8:1"
+    )
 
 
 def test_join_only_instance_never_bootstraps() -> None:

@@ -22,11 +22,7 @@ from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import NoQuorum, RefusedError
 from lb.cluster.raft_replica import RaftReplica
 from lb.errors import StartError
-from lb.registry import (
-    ChangeStamp,
-    Member,
-    Registry,
-)
+from lb.registry import ChangeStamp, Member, Registry
 from lb.storage.data_dir import lock_data_dir
 
 
@@ -175,9 +171,7 @@ async def test_recovery_keeps_everything_that_was_served(tmp_path: Path) -> None
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
-async def test_rolled_back_log_is_detected_by_the_last_good_registry(
-    tmp_path: Path,
-) -> None:
+async def test_rolled_back_log_is_detected_by_the_last_good_registry(tmp_path: Path) -> None:
     """A single member has no other source, so none of the saved state may be lost later."""
     old, new = tmp_path / "old", tmp_path / "new"
     async with alone(old) as group:

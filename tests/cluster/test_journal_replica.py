@@ -175,9 +175,7 @@ async def test_members_share_entries() -> None:
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_sender_appends_what_the_leader_does_not(
-    monkeypatch: pytest.MonkeyPatch, late: bool
-) -> None:
+async def test_sender_appends_what_the_leader_does_not(monkeypatch: pytest.MonkeyPatch, late: bool) -> None:
     monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", 0.02)
     store = shared_store()
     async with boxes(store, 3) as made:
@@ -194,9 +192,7 @@ async def test_sender_appends_what_the_leader_does_not(
             assert sum(each.command is not None for each in leader.applied) == 301
 
 
-async def test_stopping_leader_releases_forwarded_writes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_stopping_leader_releases_forwarded_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", PATIENCE)
     async with boxes(shared_store(), 3) as made:
         leader = next(box for box in made if box.replica.is_leader)
@@ -212,9 +208,7 @@ async def test_stopping_leader_releases_forwarded_writes(
         await writing
 
 
-async def test_member_reports_a_store_known_to_be_full(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_member_reports_a_store_known_to_be_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "DIRECT_APPEND_S", 0.0)
     store = shared_store()
     async with boxes(store, 2) as made:
@@ -250,9 +244,7 @@ async def test_duplicate_entry_is_applied_once(fault: str) -> None:
         assert sum(each.changed for each in b.applied) == 3  # Two member additions came first.
 
 
-async def test_unreachable_or_full_store_is_reported_and_recovers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_unreachable_or_full_store_is_reported_and_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 0.2)
     store = Store()
     async with boxes(store) as (a, _):
@@ -275,9 +267,7 @@ async def test_unreachable_or_full_store_is_reported_and_recovers(
         assert a.upstreams == {"three"}
 
 
-async def test_unacknowledged_write_has_an_unknown_outcome(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_unacknowledged_write_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 0.2)
     store = Store()
     async with boxes(store) as (a, b):
@@ -317,9 +307,7 @@ async def test_former_leader_is_replaced_and_has_no_late_effects() -> None:
             await new.write("late", term)
 
 
-async def test_long_absent_member_resumes_from_a_snapshot(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_long_absent_member_resumes_from_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 20)
     store = shared_store()  # Enough time passes for a second snapshot.
     async with boxes(store) as (a, b):
@@ -348,9 +336,7 @@ async def test_diverged_history_is_not_followed() -> None:
             await a.write("two")
 
 
-async def test_write_reported_as_failed_is_not_applied_later(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_write_reported_as_failed_is_not_applied_later(monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store()
     async with boxes(store) as (a, _):
 
@@ -380,9 +366,7 @@ async def test_full_store_may_have_accepted_an_unacknowledged_write() -> None:
             await write
 
 
-async def test_leader_reachable_only_through_the_store_keeps_leading(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_leader_reachable_only_through_the_store_keeps_leading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "PROBE_TIMEOUT_S", PATIENCE)
     store = Store()
     async with boxes(store) as (a, b):
@@ -395,9 +379,7 @@ async def test_leader_reachable_only_through_the_store_keeps_leading(
         assert old.replica.term == term
 
 
-async def test_leader_cut_off_from_the_store_is_replaced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_leader_cut_off_from_the_store_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "STEP_DOWN_AFTER_S", 0.05)
     async with boxes(Store(), 3) as made:
         old = next(box for box in made if box.replica.is_leader)

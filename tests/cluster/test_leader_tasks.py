@@ -161,9 +161,7 @@ def drain(at: float) -> PatchBackend:
 
 
 @pytest.mark.parametrize("apart", [3_600.0, -3_600.0])
-def test_drain_duration_ignores_the_clock_of_the_receiving_member(
-    apart: float,
-) -> None:
+def test_drain_duration_ignores_the_clock_of_the_receiving_member(apart: float) -> None:
     async def work() -> None:
         stage = Stage(leased(ttl=1e6))
         async with leader_tasks(stage) as (made, _):
@@ -275,9 +273,7 @@ async def test_leader_pause_does_not_expire_leases() -> None:
 
         clock.ahead += due + 2.0 - clock.time()
 
-        await until(
-            lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed)
-        )
+        await until(lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed))
         assert not stage.proposed
 
 
@@ -354,9 +350,7 @@ async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None
     stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
     async with leader_tasks(stage) as (made, clock):
         await until(
-            lambda: (
-                min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
-            )
+            lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
         )
         assert not stage.proposed
         stage.registry = replace(stage.registry, moved="")

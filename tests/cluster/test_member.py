@@ -72,9 +72,7 @@ async def alone(
         await group.close()
 
 
-async def test_failing_subscriber_does_not_block_registry_updates(
-    tmp_path: Path,
-) -> None:
+async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path) -> None:
     def fails(_: object) -> None:
         raise ValueError("a bug")
 
@@ -97,9 +95,7 @@ def file(*addresses: str) -> ApplyFile:
 
 
 def put(address: str, weight: int = 2) -> PutBackend:
-    return PutBackend(
-        upstream="app", by=BY, at=1.0, key=address, fields=BackendFields(weight=weight)
-    )
+    return PutBackend(upstream="app", by=BY, at=1.0, key=address, fields=BackendFields(weight=weight))
 
 
 def backends(group: ClusterMember) -> set[str]:
@@ -127,9 +123,7 @@ async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path:
     async with alone(tmp_path / "d") as group:
         with next_version():
             await group.propose(file("10.0.0.1:80"))
-            assert group.registry.level == FEATURE_LEVEL, (
-                "the previous version could still take over"
-            )
+            assert group.registry.level == FEATURE_LEVEL, "the previous version could still take over"
             assert (await group.propose(lock("x"))).refusal is None
             assert group.registry.level == NEXT
 
@@ -218,13 +212,9 @@ async def test_leader_continues_above_the_revisions_of_all_members(
         assert group.registry.revision == once
 
 
-async def test_election_algorithm_changes_once_all_members_configure_it(
-    tmp_path: Path,
-) -> None:
+async def test_election_algorithm_changes_once_all_members_configure_it(tmp_path: Path) -> None:
     address = "127.0.0.1:1"
-    config = GroupConfig.model_validate(
-        {"listen": address, "members": {"a": address}, "election": "raft"}
-    )
+    config = GroupConfig.model_validate({"listen": address, "members": {"a": address}, "election": "raft"})
     async with alone(tmp_path) as group:
         group.config = lambda: config
         assert isinstance(group.replica, RaftReplica)
@@ -300,9 +290,7 @@ async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) 
         assert answered[-1] <= group.registry.revision <= answered[-1] + 1
 
 
-async def test_member_halted_for_divergence_stays_halted_after_restart(
-    tmp_path: Path,
-) -> None:
+async def test_member_halted_for_divergence_stays_halted_after_restart(tmp_path: Path) -> None:
     why = "its registry differs from the leader's as of revision 1000; remove raft/"
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
@@ -344,16 +332,12 @@ async def _hashed(group: ClusterMember) -> DivergenceCheck:
     ],
 )
 async def test_only_a_member_that_differs_from_the_majority_is_diverged(
-    tmp_path: Path,
-    others: dict[str, str],
-    outvoted: int,
-    undecided: int,
+    tmp_path: Path, others: dict[str, str], outvoted: int, undecided: int
 ) -> None:
     async with alone(tmp_path / "d") as group:
         ours = (await _hashed(group)).export_hashes()
         said = {
-            name: ours if said == "ours" else [[at, said] for at, _ in ours]
-            for name, said in others.items()
+            name: ours if said == "ours" else [[at, said] for at, _ in ours] for name, said in others.items()
         }
         found = group.monitor.divergence.compare_hashes("a", said, {"a", "b", "c"})
         assert (found.outvoted, found.undecided) == (outvoted, undecided)
@@ -516,9 +500,7 @@ async def test_no_task_starts_after_close(tmp_path: Path) -> None:
     assert not begun
 
 
-async def test_store_removed_by_a_reload_is_not_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store()
     monkeypatch.setattr(store_bootstrap, "create_journal", lambda _: MemoryJournal(store))
     config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")

@@ -70,21 +70,11 @@ def asking(answer: Any) -> PeerTransport:
         ({"group": "k"}, "the member belongs to a different cluster, k", False),
         (PeerRefused("not-admitted", "b belongs to group k"), "b belongs to group k", False),
         (PeerRefused("secret", "the secret is another"), "the secret is another", True),
-        (
-            PeerUnreachable("certificate has expired", tls_untrusted=True),
-            "is running, but certificate",
-            True,
-        ),
-        (
-            PeerUnreachable("no name server answers", dns_failed=True),
-            "may be running, but no",
-            True,
-        ),
+        (PeerUnreachable("certificate has expired", tls_untrusted=True), "is running, but certificate", True),
+        (PeerUnreachable("no name server answers", dns_failed=True), "may be running, but no", True),
     ],
 )
-async def test_running_member_reports_why_it_does_not_participate(
-    answer: Any, why: str, votes: bool
-) -> None:
+async def test_running_member_reports_why_it_does_not_participate(answer: Any, why: str, votes: bool) -> None:
     sign = await probe_member(asking(answer), B, OURS)
 
     assert sign is not None
@@ -93,9 +83,7 @@ async def test_running_member_reports_why_it_does_not_participate(
     assert sign.can_vote is votes
 
 
-@pytest.mark.parametrize(
-    "answer", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}]
-)
+@pytest.mark.parametrize("answer", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}])
 async def test_member_is_not_found_without_a_matching_response(answer: Any) -> None:
     assert await probe_member(asking(answer), B, OURS) is None
 

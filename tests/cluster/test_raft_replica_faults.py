@@ -38,9 +38,7 @@ def test_unknown_membership_change_stops_applying() -> None:
     assert machine.registry == Registry(id="g")
 
 
-async def test_unknown_membership_change_halts_the_member(
-    tmp_path: Path,
-) -> None:
+async def test_unknown_membership_change_halts_the_member(tmp_path: Path) -> None:
     wires = Wires()
     box = Box(tmp_path / "a", wires, 7)
     replica = await box.lead_alone()
@@ -103,9 +101,7 @@ async def test_failed_snapshot_is_reported_and_retried(
     box = Box(tmp_path / "a", Wires(), 7)
     replica = await box.lead_alone()
     seen: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(
-        lambda _, context: seen.append(context["exception"])
-    )
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context["exception"]))
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_ENTRIES", 1)
     monkeypatch.setattr("lb.cluster.snapshots.DISK_FULL_RETRY_S", 0.0)
     with monkeypatch.context() as patch:
@@ -131,15 +127,11 @@ async def test_failed_snapshot_is_reported_and_retried(
     await box.stop()
 
 
-async def test_large_writes_leave_a_small_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even a few large writes trigger a snapshot that replaces them in memory and on disk."""
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_BYTES", 100 << 10)
     monkeypatch.setattr("lb.cluster.snapshots.TRAILING_BYTES", 50 << 10)
-    monkeypatch.setattr(
-        "lb.cluster.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10)
-    )
+    monkeypatch.setattr("lb.cluster.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10))
     box = Box(tmp_path / "a", Wires(), 7)
     box.found()
     replica = box.start()
@@ -148,11 +140,7 @@ async def test_large_writes_leave_a_small_log(
         labels: dict[str, str | None] = {str(n): f"{number:0250}" for n in range(32)}
         await replica.propose(
             PatchBackend(
-                upstream="app",
-                by=Actor(),
-                at=1.0,
-                key="10.0.0.1:80",
-                fields=BackendFields(labels=labels),
+                upstream="app", by=Actor(), at=1.0, key="10.0.0.1:80", fields=BackendFields(labels=labels)
             )
         )
     await until(lambda: replica._log.last - replica._log.first < 20)

@@ -48,9 +48,7 @@ class Reader:
 
 
 def test_batch_round_trips() -> None:
-    batch = Batch(
-        2**53 - 1, 7, (upstream("a"), leader_claim_item(5, 3), BatchItem(ItemKind.PROBE_REPLY))
-    )
+    batch = Batch(2**53 - 1, 7, (upstream("a"), leader_claim_item(5, 3), BatchItem(ItemKind.PROBE_REPLY)))
     assert decode_batch(batch.encode()) == batch
 
 
@@ -61,9 +59,7 @@ def test_long_batch_is_compressed() -> None:
 
 
 def test_nested_batches_follow_their_carrier_batch() -> None:
-    others = [
-        Batch(writer, 7, (upstream(f"u{writer}"), leader_claim_item(5, 3))) for writer in (2, 3)
-    ]
+    others = [Batch(writer, 7, (upstream(f"u{writer}"), leader_claim_item(5, 3))) for writer in (2, 3)]
     brought = (BatchItem(ItemKind.BATCH, each.encode()) for each in others)
     batch = Batch(1, 7, (upstream("u1"), *brought, upstream("u4")))
     assert decode_entry(batch.encode()) == [batch, *others]
@@ -134,9 +130,7 @@ def test_removed_leader_loses_leadership() -> None:
 
 def test_replay_resumes_from_a_snapshot() -> None:
     reader = Reader()
-    reader.take(
-        member(1), leader_claim_item(1, 0), upstream("one"), BatchItem(ItemKind.PROBE), number=3
-    )
+    reader.take(member(1), leader_claim_item(1, 0), upstream("one"), BatchItem(ItemKind.PROBE), number=3)
     frozen = reader.replay.snapshot()
     reader.take(upstream("two"), number=4)
     other = Reader()

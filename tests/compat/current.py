@@ -50,8 +50,7 @@ def recorded() -> dict[str, str]:
 def write() -> None:
     """Record the current guarantees."""
     head = (
-        "# The stable interfaces of 1.0. `make promises` writes this file; "
-        "test_compatibility.py checks it.\n"
+        "# The stable interfaces of 1.0. `make promises` writes this file; test_compatibility.py checks it.\n"
     )
     RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
 

@@ -42,9 +42,7 @@ class ConfigDir:
         SCHEMA.validate(tomllib.loads((self.path / "lb.toml").read_text()))
         return loaded
 
-    def errors(
-        self, text: str | bytes, environ: Mapping[str, str] | None = None
-    ) -> tuple[Problem, ...]:
+    def errors(self, text: str | bytes, environ: Mapping[str, str] | None = None) -> tuple[Problem, ...]:
         self.write(text)
         with pytest.raises(ConfigErrors) as raised:
             load("lb.toml", environ or {})

@@ -26,9 +26,7 @@ def test_acme_certificate_need_not_exist_yet(folder: ConfigDir) -> None:
     ]
 
 
-def test_unused_section_is_not_serialized(
-    folder: ConfigDir,
-) -> None:
+def test_unused_section_is_not_serialized(folder: ConfigDir) -> None:
     """An older version may take over after a downgrade, and would reject an unknown table."""
     assert "acme" not in folder.load(SMALLEST).config.model_dump_json(exclude_unset=True)
 
@@ -41,10 +39,7 @@ def test_unused_section_is_not_serialized(
             '"*.a.example" is a wildcard, which requires the unsupported DNS-01 challenge',
         ),
         ('{ acme = "192.0.2.1" }', '"192.0.2.1" is an IP address'),
-        (
-            '{ acme = "a.example", key = "a.key" }',
-            "a certificate must use either acme or cert and key",
-        ),
+        ('{ acme = "a.example", key = "a.key" }', "a certificate must use either acme or cert and key"),
         ('{ cert = "a.pem" }', "a certificate requires key"),
         ("{}", "a certificate requires cert"),
     ],
@@ -59,10 +54,7 @@ def test_invalid_acme_settings_are_reported(folder: ConfigDir, tls: str, message
 def test_cluster_members_need_a_shared_secret(folder: ConfigDir) -> None:
     [found] = folder.errors(ordering(more=PLAIN + GROUP))
     assert "answer each other's ACME challenges" in found.message
-    for secret in (
-        'secret = "a-secret-of-the-tests"',
-        '[acme]\nsecret = "a-secret-of-the-tests"',
-    ):
+    for secret in ('secret = "a-secret-of-the-tests"', '[acme]\nsecret = "a-secret-of-the-tests"'):
         folder.load(ordering(more=PLAIN + GROUP + secret))
 
 

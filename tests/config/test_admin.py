@@ -88,10 +88,7 @@ def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
         ('{ token = "x", role = "read" }', ["2:1 a token requires name"]),
         ('{ name = "o", token = "x" }', ["2:1 a token requires role"]),
         ('{ name = "o", role = "read" }', ['2:10 token "o" has neither token nor token_file']),
-        (
-            '{ name = "o", token = "", role = "read" }',
-            ['2:10 token "o" has neither token nor token_file'],
-        ),
+        ('{ name = "o", token = "", role = "read" }', ['2:10 token "o" has neither token nor token_file']),
         (
             '{ name = "o", token = "x", role = "root" }',
             ['2:44 "root" is not one of read, register, write, admin'],
@@ -105,23 +102,18 @@ def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
             ["2:64 a token with role read cannot be restricted to upstreams"],
         ),
         (
-            '[{ name = "o", token = "x", role = "read" },'
-            ' { name = "o", token = "y", role = "read" }]',
+            '[{ name = "o", token = "x", role = "read" }, { name = "o", token = "y", role = "read" }]',
             ['2:64 "o" is listed twice'],
         ),
         (
-            '[{ name = "o", token = "x", role = "read" },'
-            ' { name = "p", token = "x", role = "read" }]',
+            '[{ name = "o", token = "x", role = "read" }, { name = "p", token = "x", role = "read" }]',
             ['2:55 "p" has the same token as "o"'],
         ),
         (
             '{ name = "o", token = "a b", role = "read" }',
             ["2:32 a token must contain only ASCII characters and no spaces"],
         ),
-        (
-            '{ name = "o", token = "sha256:12", role = "read" }',
-            ["2:32 this is not a valid SHA-256 digest"],
-        ),
+        ('{ name = "o", token = "sha256:12", role = "read" }', ["2:32 this is not a valid SHA-256 digest"]),
         (
             '{ name = "o", token = "***", role = "read" }',
             ["2:32 *** is the placeholder for a redacted secret"],
@@ -130,10 +122,7 @@ def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
             '{ name = "o", token = "x", token_file = "y", role = "read" }',
             ["2:50 the token must be set either inline or in a file, not both"],
         ),
-        (
-            '{ name = "o", token_file = "none", role = "read" }',
-            ["2:37 {folder}/none: no such file"],
-        ),
+        ('{ name = "o", token_file = "none", role = "read" }', ["2:37 {folder}/none: no such file"]),
         ('"x"', ['2:10 "x" is not a table']),
     ],
 )
@@ -154,18 +143,13 @@ def test_questionable_tokens_cause_warnings(folder: ConfigDir) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    "address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"]
-)
+@pytest.mark.parametrize("address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"])
 def test_non_local_address_requires_tls_and_tokens(folder: ConfigDir, address: str) -> None:
     certificate(folder.path)
     head = f'[admin]\naddress = "{address}"\n'
     for missing, rest in (("tls", OPS), ("tokens", TLS), ("tls", "")):
         (problem,) = folder.errors(f"{head}{rest}{SMALLEST}")
-        assert (
-            problem.message
-            == "an admin address that other machines can reach requires TLS and tokens"
-        )
+        assert problem.message == "an admin address that other machines can reach requires TLS and tokens"
         assert (problem.line, missing in problem.hint) == (2, True)
     assert folder.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
 
@@ -245,7 +229,5 @@ def test_added_and_removed_tokens_are_named(folder: ConfigDir) -> None:
 
     assert diff(tokens("read"), tokens("read", "admin")).changed == ["admin.tokens + t1"]
     assert diff(tokens("read", "admin"), tokens("read")).changed == ["admin.tokens - t1"]
-    assert diff(tokens("read"), tokens("write")).changed == [
-        'admin.tokens t0.role "read" -> "write"'
-    ]
+    assert diff(tokens("read"), tokens("write")).changed == ['admin.tokens t0.role "read" -> "write"']
     assert diff(tokens("read"), tokens("read")).changed == []

@@ -53,18 +53,12 @@ BAD = {
     ),
     "it raises": (f"{GOOD}\n1 / 0\n", "p/a.py:9:1: error: cannot be imported: ZeroDivisionError"),
     "it exits": (f"{GOOD}\nexit()\n", "p/a.py:9:1: error: cannot be imported: SystemExit"),
-    "not text": (
-        GOOD + "\0",
-        "p/a.py: error: invalid Python: source code string cannot contain null",
-    ),
+    "not text": (GOOD + "\0", "p/a.py: error: invalid Python: source code string cannot contain null"),
     "invalid UTF-8": (
         b"# \xe4\n" + GOOD.encode(),
         "p/a.py: error: the plugin file contains invalid UTF-8; save it as UTF-8\n",
     ),
-    "too large": (
-        GOOD + "#" * (512 * 1024),
-        "p/a.py: error: the plugin file is larger than 512 KiB\n",
-    ),
+    "too large": (GOOD + "#" * (512 * 1024), "p/a.py: error: the plugin file is larger than 512 KiB\n"),
     "too large, and cut in a text": (
         GOOD + 'x = """' + "#" * (512 * 1024) + '"""',
         "p/a.py: error: the plugin file is larger than 512 KiB\n",
@@ -122,10 +116,7 @@ BAD = {
             "| ^", "|     ^"
         ),
     ),
-    "a hook that is not a function": (
-        method("on_request = 3"),
-        "p/a.py: error: A.on_request is not a func",
-    ),
+    "a hook that is not a function": (method("on_request = 3"), "p/a.py: error: A.on_request is not a func"),
     "a hook that is nothing": (method("on_request = None"), "A.on_request is not a function"),
     "an invalid Config": (
         method("class Config:\n    limit: int = 3"),
@@ -146,9 +137,7 @@ def test_invalid_plugin_file_is_reported(folder: ConfigDir, code: str | bytes, w
 
 
 def test_hooks_may_take_anything_that_fits(folder: ConfigDir) -> None:
-    code = (
-        "def on_request(self, *any):\n    pass\n@staticmethod\ndef on_finish(req, end):\n    pass"
-    )
+    code = "def on_request(self, *any):\n    pass\n@staticmethod\ndef on_finish(req, end):\n    pass"
     folder.write(method(code), "p/a.py")
     assert folder.load(USE).config.plugins.use[0].use == "a"
 
@@ -299,10 +288,7 @@ def test_invalid_plugin_settings(folder: ConfigDir, fields: str, written: str, w
         ("on_error: int = 1", "p/a.py: error: A.Config.on_error cannot be a setting"),
         ("model_x: int = 1", "p/a.py: error: A.Config.model_x is not a valid setting name"),
         ("_hidden: int = 1", "p/a.py: error: A.Config._hidden is not a valid setting name"),
-        (
-            "raw: bytes = b''",
-            "p/a.py: error: A.Config.raw has a type that cannot be set in a config file",
-        ),
+        ("raw: bytes = b''", "p/a.py: error: A.Config.raw has a type that cannot be set in a config file"),
     ],
 )
 def test_settings_that_a_config_cannot_express(folder: ConfigDir, fields: str, words: str) -> None:
@@ -317,17 +303,13 @@ def test_settings_may_have_any_other_name(folder: ConfigDir, name: str) -> None:
     assert loaded.config.plugins.use[0].values == {name: 2}
 
 
-def test_permissions_are_checked_on_the_opened_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_permissions_are_checked_on_the_opened_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A user who can rename a parent directory could swap the file after a check by path."""
     ours, theirs = tmp_path / "ours.py", tmp_path / "theirs.py"
     for each in (ours, theirs):
         each.write_text("")
     theirs.chmod(0o666)
-    monkeypatch.setattr(
-        "lb.support.safe_open._open_nonblocking", lambda _, flags: os.open(theirs, flags)
-    )
+    monkeypatch.setattr("lb.support.safe_open._open_nonblocking", lambda _, flags: os.open(theirs, flags))
 
     with pytest.raises(PluginError, match="this file is writable by other users"):
         plugins.read_plugin_file(str(ours))

@@ -85,8 +85,7 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
             ["4:10 too many secrets: 3"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\n'
-            'secret_file = "x"',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\nsecret_file = "x"',
             ["5:15 the secret must be set either inline or in a file, not both"],
         ),
         (
@@ -95,8 +94,7 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
             ["5:23 the password must be set either inline or in a file, not both"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\n'
-            'store_tls = { cert = "a.pem" }',
+            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_tls = { cert = "a.pem" }',
             ["4:22 cert requires key"],
         ),
         (
@@ -106,24 +104,15 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
         # Addresses reachable from other machines.
         (
             f'[cluster]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
-            [
-                "2:10 a cluster that other machines can reach requires tls or a secret to"
-                " authenticate members"
-            ],
+            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
-            [
-                "2:10 a cluster that other machines can reach requires tls or a secret to"
-                " authenticate members"
-            ],
+            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "lb-b.example:1"',
-            [
-                "2:10 a cluster that other machines can reach requires tls or a secret to"
-                " authenticate members"
-            ],
+            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
             f'[cluster]\nlisten = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
@@ -135,15 +124,11 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
         ),
         (
             f'[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
-            [
-                "4:16 {folder}/a.pem: no such file",
-            ],
+            ["4:16 {folder}/a.pem: no such file"],
         ),
     ],
 )
-def test_invalid_cluster_sections_are_rejected(
-    folder: ConfigDir, text: str, messages: list[str]
-) -> None:
+def test_invalid_cluster_sections_are_rejected(folder: ConfigDir, text: str, messages: list[str]) -> None:
     found = folder.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
 
     assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
@@ -164,9 +149,7 @@ def test_local_cluster_needs_no_authentication(folder: ConfigDir, text: str) -> 
 
     assert loaded.config.cluster is not None
     assert loaded.config.cluster.security == "none"
-    assert [text.partition(": ")[2] for text in loaded.warnings] == [
-        "any user of this machine can join it"
-    ]
+    assert [text.partition(": ")[2] for text in loaded.warnings] == ["any user of this machine can join it"]
 
 
 @pytest.mark.parametrize(
@@ -181,9 +164,7 @@ def test_local_cluster_needs_no_authentication(folder: ConfigDir, text: str) -> 
         (TLS, "a.pem is issued for b, c: other cluster members will reject it for"),
     ],
 )
-def test_questionable_cluster_settings_cause_warnings(
-    folder: ConfigDir, text: str, warning: str
-) -> None:
+def test_questionable_cluster_settings_cause_warnings(folder: ConfigDir, text: str, warning: str) -> None:
     certificate(folder.path, "b", "c")
 
     warnings = folder.load(f"{SMALLEST}{NODE}{GROUP}{text}\n").warnings
@@ -193,8 +174,7 @@ def test_questionable_cluster_settings_cause_warnings(
 
 
 @pytest.mark.parametrize(
-    ("voters", "says"),
-    [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")],
+    ("voters", "says"), [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")]
 )
 def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
     folder: ConfigDir, voters: int, says: str
@@ -207,9 +187,7 @@ def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
 def test_instance_not_listed_in_members_can_only_join(folder: ConfigDir) -> None:
     text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
-    assert any(
-        "can join the cluster but not bootstrap it" in each for each in folder.load(text).warnings
-    )
+    assert any("can join the cluster but not bootstrap it" in each for each in folder.load(text).warnings)
     joins = folder.load(f'{text}join = "10.0.0.1:9901"').warnings
     assert not any("can join the cluster but not bootstrap it" in each for each in joins)
 

@@ -30,10 +30,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             '[listener.a]\naddress = ["[::1]:80", "[0::1]:80"]',
             ["2:24 [::1]:80 is already used by [listener.a]"],
         ),
-        (
-            '[listener.a]\naddress = "127.0.0.1:9900"',
-            ["2:11 127.0.0.1:9900 is already used by [admin]"],
-        ),
+        ('[listener.a]\naddress = "127.0.0.1:9900"', ["2:11 127.0.0.1:9900 is already used by [admin]"]),
         (
             '[admin]\nprobe_address = ":81"\n[listener.a]\naddress = "[::]:81"',
             ["4:11 [::]:81 is already used by [admin] probe_address"],
@@ -68,14 +65,10 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             ['2:46 "a:1" is not a valid name'],
         ),
         (
-            '[upstream.a]\nbackends = [{ address = "a:1", name = "x" },'
-            ' { address = "b:1", name = "x" }]',
+            '[upstream.a]\nbackends = [{ address = "a:1", name = "x" }, { address = "b:1", name = "x" }]',
             ['2:46 "x" is listed twice'],
         ),
-        (
-            '[upstream.a]\ndrain = { soft = "10m" }',
-            ["2:9 drain.force must not be shorter than drain.soft"],
-        ),
+        ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 drain.force must not be shorter than drain.soft"]),
         (
             '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
             [
@@ -83,19 +76,13 @@ TWO = "[upstream.a]\n[upstream.b]\n"
                 " for different hosts share a connection"
             ],
         ),
-        (
-            "[upstream.a]\ndrain.force = '1s'",
-            ["2:15 drain.force must not be shorter than drain.soft"],
-        ),
+        ("[upstream.a]\ndrain.force = '1s'", ["2:15 drain.force must not be shorter than drain.soft"]),
         (
             '[route.a]\nheader = { X-A = "1", x-a = "2" }\nupstream = "a"\n' + TWO,
             ['2:29 "x-a" is listed twice'],
         ),
         # Direct responses.
-        (
-            '[route.a]\nrespond = { status = 204, body = "x" }',
-            ["2:34 a 204 response must not have a body"],
-        ),
+        ('[route.a]\nrespond = { status = 204, body = "x" }', ["2:34 a 204 response must not have a body"]),
         ("[route.a]\nrespond = { status = 199 }", ["2:22 199 is out of range"]),
         ("[route.a]\nrespond = {}", ["2:1 a fixed response requires status"]),
         (
@@ -134,18 +121,14 @@ def test_errors_across_tables(folder: ConfigDir, text: str, messages: list[str])
             'route.up: "~^/api/v\\d+/up$" never matches, because the prefix "/api" of route.api'
             ' takes precedence over regular expressions; write that prefix as ["=/api", "~^/api/"]',
         ),
-        (
-            SMALLEST + "[access_log]\noutput = 'no/a.log'",
-            "access_log.output: directory ",
-        ),
+        (SMALLEST + "[access_log]\noutput = 'no/a.log'", "access_log.output: directory "),
         (SMALLEST + "health = {}", "upstream.app.health has neither path nor type"),
         (
             SMALLEST + "[route.x]\nupstream = 'app'\nhost = '[a.example, b.example]'",
             "route.x.host: [a.example, b.example] is in brackets but is not an IPv6 address",
         ),
         (
-            SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream")
-            + "[node]\nworkers = 4",
+            SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream") + "[node]\nworkers = 4",
             "listener.web.limits.connections is 3, less than the 4 workers",
         ),
     ],
@@ -202,10 +185,7 @@ def test_pattern_partly_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, pr
         ("path = '~^/api/(a|b)'", "path = '/api'"),
         ("path = '~^/a\\.b/[|]c'", "path = '/a.b'"),
         ("path = '~^/api/v'\nmethod = 'GET'", "path = '/api'\nmethod = ['GET', 'PUT']"),
-        (
-            "path = '~^/api/v'\nhost = 'a.example'",
-            "path = '/api'\nhost = ['b.x', 'a.example']",
-        ),
+        ("path = '~^/api/v'\nhost = 'a.example'", "path = '/api'\nhost = ['b.x', 'a.example']"),
     ],
 )
 def test_pattern_fully_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, prefix: str) -> None:

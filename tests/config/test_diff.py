@@ -18,11 +18,7 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         (ROUTE, "", ["route.a removed"]),
         (ROUTE, ROUTE + 'path = "/v1"\n', ['route.a.path [] -> "/v1"']),
         (ROUTE + 'path = "/v1"\n', ROUTE, ['route.a.path "/v1" -> []']),
-        (
-            ROUTE,
-            "[route.a]\nupstream = { app = '100%' }",
-            ['route.a.upstream "app" -> { app = "100%" }'],
-        ),
+        (ROUTE, "[route.a]\nupstream = { app = '100%' }", ['route.a.upstream "app" -> { app = "100%" }']),
         (
             "[upstream.b]\n",
             "[upstream.b]\npanic_threshold = '50%'",
@@ -52,9 +48,7 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
     ],
 )
-def test_changes_are_described(
-    folder: ConfigDir, before: str, after: str, changed: list[str | None]
-) -> None:
+def test_changes_are_described(folder: ConfigDir, before: str, after: str, changed: list[str | None]) -> None:
     old = folder.load(f"{SMALLEST}{before}").config
     new = folder.load(f"{SMALLEST}{after}").config
     got = diff(old, new)

@@ -142,9 +142,7 @@ def test_the_sample_has_every_key() -> None:
 def test_the_sample_is_found_in_a_wheel(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write("# from the wheel", "lb/_conf/lb.toml")
     missing = folder.path / "missing"
-    monkeypatch.setattr(
-        "lb.config.sample._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing)
-    )
+    monkeypatch.setattr("lb.config.sample._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing))
     assert read_sample_config() == "# from the wheel"
     monkeypatch.setattr("lb.config.sample._SAMPLE_PATHS", (missing,))
     with pytest.raises(OperatorError, match="is missing"):
@@ -183,9 +181,7 @@ def _unescaped(tree: Any) -> Any:
 def test_key_reference_lists_no_removed_key() -> None:
     """New keys appear on the page after `make docs`."""
     root = Path(__file__).resolve().parents[2]
-    written = re.findall(
-        r"^\| `([\w.]+)` \|", (root / "docs/reference/config.md").read_text(), re.MULTILINE
-    )
+    written = re.findall(r"^\| `([\w.]+)` \|", (root / "docs/reference/config.md").read_text(), re.MULTILINE)
     now = re.findall(r"^\| `([\w.]+)` \|", render_page(), re.MULTILINE)
 
     assert len(written) > 100

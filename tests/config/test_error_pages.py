@@ -33,9 +33,7 @@ def test_invalid_pages_are_rejected(folder: ConfigDir) -> None:
     assert folder.messages(LISTENER) == [
         f"4:23 {folder.path}/down.html: the error page is larger than 64 KiB"
     ]
-    assert folder.messages(LISTENER.replace("502", "200")) == [
-        '4:17 "200" is not an error status code'
-    ]
+    assert folder.messages(LISTENER.replace("502", "200")) == ['4:17 "200" is not an error status code']
 
 
 def test_replace_errors_requires_a_page_for_each_status(folder: ConfigDir) -> None:

@@ -16,24 +16,14 @@ def warns(folder: ConfigDir, server: str, more: str = 'token_file = "cluster.tok
 
 
 @pytest.mark.parametrize(
-    "host",
-    [
-        "10.0.0.1:8080",
-        "api.example",
-        "[2001:db8::1]",
-        "localhost.example",
-        "127.0.0.1@example",
-        "[",
-    ],
+    "host", ["10.0.0.1:8080", "api.example", "[2001:db8::1]", "localhost.example", "127.0.0.1@example", "["]
 )
 def test_a_token_for_a_remote_http_server_is_warned_about(folder: ConfigDir, host: str) -> None:
     assert warns(folder, f"http://{host}")
     assert not warns(folder, f"https://{host}")
 
 
-@pytest.mark.parametrize(
-    "host", ["127.0.0.1:8001", "LocalHost:8001", "[::1]", "[::ffff:127.0.0.1]"]
-)
+@pytest.mark.parametrize("host", ["127.0.0.1:8001", "LocalHost:8001", "[::1]", "[::ffff:127.0.0.1]"])
 def test_kubectl_proxy_on_loopback_is_not_warned_about(folder: ConfigDir, host: str) -> None:
     assert not warns(folder, f"http://{host}")
 

@@ -23,9 +23,7 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
         ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
     ],
 )
-def test_bypassable_guard_causes_a_warning(
-    folder: ConfigDir, guarded: str, rest: str, says: str
-) -> None:
+def test_bypassable_guard_causes_a_warning(folder: ConfigDir, guarded: str, rest: str, says: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     other = OTHER if "other" in rest else ""
 

@@ -149,11 +149,7 @@ def test_unimplemented_keys_are_always_rejected(folder: ConfigDir, key: str, val
         ('a = [{"b": 1}]', None, 'use "=" between a key and its value'),
         ("a.b = 1\na = 2", '2:1 "a" is defined twice', "first defined on line 1"),
         ("[[a]]\n[a]\n", "2:2 [a] is defined twice", "first defined on line 1"),
-        (
-            "[listener.web\n",
-            "1:14 invalid TOML: expected ']' at the end of a table declaration",
-            "",
-        ),
+        ("[listener.web\n", "1:14 invalid TOML: expected ']' at the end of a table declaration", ""),
         ("[a]\nx = 0.0.0.0:80\n", None, "put strings in quotes"),
         ('x = "abc\n', None, ""),
         ("x = [1,\n2", "2:2 invalid TOML: unclosed array", ""),
@@ -168,9 +164,7 @@ def test_unimplemented_keys_are_always_rejected(folder: ConfigDir, key: str, val
         ("x = \x01", None, ""),
     ],
 )
-def test_invalid_toml_is_reported(
-    folder: ConfigDir, text: str, message: str | None, hint: str
-) -> None:
+def test_invalid_toml_is_reported(folder: ConfigDir, text: str, message: str | None, hint: str) -> None:
     (problem,) = folder.errors(text.encode())
     assert message in (None, f"{problem.line}:{problem.column} {problem.message}")
     assert hint in (None, problem.hint)
@@ -494,9 +488,7 @@ def test_single_path_route_is_serialized_for_older_versions(folder: ConfigDir) -
 
 def test_long_string_is_scanned_quickly(folder: ConfigDir) -> None:
     """Quoted JSON has a quote every few characters, and each could start a long key."""
-    text = (
-        SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'
-    )
+    text = SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'
     began = process_time()
 
     folder.load(text)

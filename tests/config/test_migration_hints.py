@@ -37,10 +37,7 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         (f'{LISTENER}limits = {{ header_bytes = "8KiB" }}', "write header_size"),
         ('[admin]\ntls = { cert = "a", key = "a", client_ca = "a" }', "set client_ca in [admin]"),
         ('[frontend.a]\nbind = ":80"', "write [listener.NAME]"),
-        (
-            '[route.a]\npath = "/static/*"',
-            'write "/static/": a path matches as a prefix without "*"',
-        ),
+        ('[route.a]\npath = "/static/*"', 'write "/static/": a path matches as a prefix without "*"'),
         ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b$", which is a regular'),
         ('[route.a]\npath = "~* \\\\.php$"', r'write "~(?i)\\.php$"'),
         ('[route.a]\npath = "~ ^/x"', 'write "~^/x"'),
@@ -89,9 +86,7 @@ def test_no_hint_is_for_a_valid_key() -> None:
     keys: dict[str, Any] = {each.noun: config_keys(each) for each in sections(Config)}
 
     assert KEY_HINTS.keys() | TABLE_EXAMPLES.keys() <= keys.keys()
-    assert [
-        (noun, key) for noun, row in KEY_HINTS.items() for key in row if key in keys[noun]
-    ] == []
+    assert [(noun, key) for noun, row in KEY_HINTS.items() for key in row if key in keys[noun]] == []
     assert not BALANCE_HINTS.keys() & set(POLICIES)
 
 

@@ -14,9 +14,7 @@ NAMED = {
     "include": 'include = "{file}"',
     "admin.tokens": '[admin]\ntokens = {{ name = "ops", role = "read", token_file = "{file}" }}',
     "admin.tls": '[admin]\ntls = {{ cert = "{file}", key = "{file}" }}',
-    "admin.client_ca": (
-        '[admin]\ntls = {{ cert = "{file}", key = "{file}" }}\nclient_ca = "{file}"'
-    ),
+    "admin.client_ca": ('[admin]\ntls = {{ cert = "{file}", key = "{file}" }}\nclient_ca = "{file}"'),
     "cluster.secret_file": '{group}secret_file = "{file}"',
     "cluster.tls": '{group}tls = {{ cert = "{file}", key = "{file}", ca = "{file}" }}',
     "cluster.store_password_file": '{group}{store}store_password_file = "{file}"',
@@ -26,9 +24,7 @@ NAMED = {
     "upstream.tls.ca": '[upstream.b]\nbackends = "https://b:1"\ntls = {{ ca = "{file}" }}',
     "plugins.dirs": '[plugins]\ndirs = "{file}"',
     "a plugin's page": '[plugins]\nuse = {{ use = "maintenance", page = "{file}" }}',
-    "a plugin's keys": (
-        '[plugins]\nuse = {{ use = "jwt", algorithms = "RS256", jwks_file = "{file}" }}'
-    ),
+    "a plugin's keys": ('[plugins]\nuse = {{ use = "jwt", algorithms = "RS256", jwks_file = "{file}" }}'),
     "a plugin's users": '[plugins]\nuse = {{ use = "basic_auth", file = "{file}" }}',
 }
 GROUP = '[node]\nname = "a"\n[cluster]\nlisten = "127.0.0.1:9"\nmembers = {{ a = "127.0.0.1:9" }}\n'

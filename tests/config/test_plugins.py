@@ -57,9 +57,7 @@ def test_plugins_survive_serialization_between_processes(loaded: LoadedConfig) -
 
 
 def test_internal_keys_cannot_be_set_in_a_config(folder: ConfigDir) -> None:
-    (problem,) = folder.errors(
-        USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]')
-    )
+    (problem,) = folder.errors(USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]'))
     assert problem.message == '"*values" is not a valid key'
 
 

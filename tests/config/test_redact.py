@@ -112,9 +112,7 @@ def test_only_possible_secrets_are_masked(folder: ConfigDir, table: str, line: s
     assert quoted == {line.replace("<secret>", "*" * len(MARK))}
 
 
-@pytest.mark.parametrize(
-    "url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"]
-)
+@pytest.mark.parametrize("url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"])
 def test_unusual_credentials_stay_masked(url: str) -> None:
     assert quotable_value(("acme", "directory"), f'"{url.format(MARK)}"') is None
 
@@ -174,9 +172,7 @@ def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
 
 def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: ConfigDir) -> None:
     own = f'[admin]\ntokens = {{ name = "a", token_file = "{MARK}", role = "admin" }}\n'
-    (problem,) = folder.errors(
-        f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n'
-    )
+    (problem,) = folder.errors(f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n')
 
     assert "looks like a secret" in problem.message
     assert "use token instead" in problem.hint

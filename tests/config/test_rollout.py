@@ -143,9 +143,7 @@ def test_instance_specific_settings_are_omitted(text: str, left: str, own: list[
 
 def test_file_and_its_includes_are_merged_into_one_text(folder: ConfigDir) -> None:
     (folder.path / "conf.d").mkdir()
-    folder.write(
-        'serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n'
-    )
+    folder.write('serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n')
     folder.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
     folder.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
     text = inline_includes("lb.toml")

@@ -90,8 +90,7 @@ def test_real_files(path: Path) -> None:
 
 
 NAMES = st.text(
-    st.characters(codec="utf-8", exclude_categories=["Cs", "Cc"], include_characters="\t"),
-    max_size=8,
+    st.characters(codec="utf-8", exclude_categories=["Cs", "Cc"], include_characters="\t"), max_size=8
 )
 SCALARS = st.one_of(
     st.integers(-(2**63), 2**63 - 1),
@@ -219,12 +218,7 @@ def test_whatever_tomllib_accepts_is_read(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        "a = " + "[" * 5000 + "]" * 5000,
-        ".".join("a" * 5000) + " = 1",
-        "[" + ".".join("a" * 99) + "]",
-    ],
+    "text", ["a = " + "[" * 5000 + "]" * 5000, ".".join("a" * 5000) + " = 1", "[" + ".".join("a" * 99) + "]"]
 )
 def test_nesting_depth_is_limited(text: str) -> None:
     with pytest.raises(ScanError, match=str(PATH_PARTS_MAX)):

@@ -50,10 +50,7 @@ def test_invalid_default_is_reported_once_at_its_location(folder: ConfigDir) -> 
     """The upstreams get no follow-on errors, and are not reported as missing."""
     text = SHARED.replace('"1s"', "1").replace("[upstream.a]", "wieght = 1\n[upstream.a]")
 
-    assert folder.messages(text) == [
-        "4:42 1 has no unit",
-        '5:1 unknown key "wieght" in an upstream',
-    ]
+    assert folder.messages(text) == ["4:42 1 has no unit", '5:1 unknown key "wieght" in an upstream']
 
 
 def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: ConfigDir) -> None:
@@ -62,9 +59,7 @@ def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: Confi
 
     [problem] = folder.errors(text)
     assert (problem.line, problem.message) == (7, "ca has no effect when verify is false")
-    assert (
-        problem.hint == "remove one of them; upstream_defaults.tls.ca also applies to this upstream"
-    )
+    assert problem.hint == "remove one of them; upstream_defaults.tls.ca also applies to this upstream"
 
 
 def test_backends_cannot_be_a_default(folder: ConfigDir) -> None:

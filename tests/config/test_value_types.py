@@ -117,12 +117,7 @@ def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) ->
         (Duration(), "5parsecs", '"5parsecs" is not a duration', 'for example "2s"'),
         (Duration(), "500d", '"500d" is too long', "the maximum is 366d"),
         (Duration(), True, "true is not a string", ""),
-        (
-            Duration(allow_zero=False),
-            "0s",
-            "this duration must be greater than zero",
-            'for example "2s"',
-        ),
+        (Duration(allow_zero=False), "0s", "this duration must be greater than zero", 'for example "2s"'),
         (Size(), 65536, "65536 has no unit", 'write "64KiB"'),
         (Size(), "64k", '"64k" is not a size', 'write "64KiB"'),
         (Size(), "10 mb", '"10 mb" is not a size', 'write "10MiB"'),
@@ -139,12 +134,7 @@ def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) ->
         (Integer(1, 9), float("inf"), "inf is not an integer", ""),
         (Integer(1, 9), True, "true is not an integer", ""),
         (Integer(1, 9), "1x", '"1x" is not an integer', ""),
-        (
-            Integer(1, 9),
-            "9" * 5000,
-            "99999999999999999999 is out of range",
-            "it must be between 1 and 9",
-        ),
+        (Integer(1, 9), "9" * 5000, "99999999999999999999 is out of range", "it must be between 1 and 9"),
         (WorkerCount(8), "many", '"many" is neither "auto" nor a number', ""),
         (WorkerCount(8), 0, "0 is out of range", "it must be between 1 and 8"),
         (Flag(), "yes", '"yes" is not true or false', ""),
@@ -158,12 +148,7 @@ def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) ->
         (Text(), "", "this value must not be empty", "remove the key"),
         (OUTPUT, "stderr", '"stderr" is not one of stdout, off', None),
         (OUTPUT, "", "this value must not be empty", "remove the key"),
-        (
-            ListenAddress(),
-            "unix:/a\nb",
-            "a Unix socket path must not contain control characters",
-            "",
-        ),
+        (ListenAddress(), "unix:/a\nb", "a Unix socket path must not contain control characters", ""),
         (Text(), 5, "5 is not a string", 'write "5"'),
         (LogFormat(), "{statsu}", '"statsu" is not a field of the access log', None),
         (
@@ -174,47 +159,27 @@ def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) ->
         ),
         (ListenAddress(), "8080", '"8080" has no port', 'write ":8080" or "127.0.0.1:8080"'),
         (ListenAddress(), 8080, '"8080" has no port', 'write ":8080" or "127.0.0.1:8080"'),
-        (
-            ListenAddress(),
-            "*:80",
-            '"*:80" is not an address',
-            'write ":80" to listen on all interfaces',
-        ),
+        (ListenAddress(), "*:80", '"*:80" is not an address', 'write ":80" to listen on all interfaces'),
         (
             ListenAddress(),
             "localhost:80",
             "a listen address must use an IP address, not a host name",
             'write "127.0.0.1:80"',
         ),
-        (
-            ListenAddress(),
-            "h:80",
-            '"h" is not an IP address',
-            'write ":80" to listen on all interfaces',
-        ),
+        (ListenAddress(), "h:80", '"h" is not an IP address', 'write ":80" to listen on all interfaces'),
         (ListenAddress(), "::1:80", '"::1:80" is not an address', None),
         (ListenAddress(), "[::1]", '"[::1]" is not an address', 'write "[::1]:8080"'),
         (ListenAddress(), ":0", '"0" is not a port', "it must be between 1 and 65535"),
         (ListenAddress(), ":65536", '"65536" is not a port', "it must be between 1 and 65535"),
         (ListenAddress(), ":1٣", '"1٣" is not a port', "it must be between 1 and 65535"),
         (ListenAddress(), "unix:a.sock", '"unix:a.sock" has no absolute path', None),
-        (
-            ListenAddress(),
-            f"unix:/{'x' * 107}",
-            "a Unix socket path must not be longer than 107 bytes",
-            "",
-        ),
+        (ListenAddress(), f"unix:/{'x' * 107}", "a Unix socket path must not be longer than 107 bytes", ""),
         (BackendAddress(), "10.0.0.5", '"10.0.0.5" has no port', 'write "10.0.0.5:80"'),
         (BackendAddress(), "", '"" has no port', ""),
         (BackendAddress(), ":80", '":80" has no host', 'write "127.0.0.1:80"'),
         (BackendAddress(), "http://a:80/x", '"http://a:80/x" is not an address', 'write "a:80"'),
         (BackendAddress(), "https://a", '"a" has no port', 'write "https://a:443"'),
-        (
-            BackendAddress(),
-            "https://a:1/x",
-            '"https://a:1/x" is not an address',
-            'write "https://a:1"',
-        ),
+        (BackendAddress(), "https://a:1/x", '"https://a:1/x" is not an address', 'write "https://a:1"'),
         (
             BackendAddress(),
             "srv://app.example",
@@ -285,24 +250,8 @@ def test_percentages_round_trip(part: int) -> None:
 
 @given(st.one_of(st.text(max_size=30), st.integers(), st.floats(), st.none(), st.binary()))
 def test_only_validation_errors_are_raised(value: object) -> None:
-    kinds = [
-        Duration(),
-        Size(),
-        Percentage(),
-        Name(),
-        ListenAddress(),
-        BackendAddress(),
-        Statuses(),
-    ]
-    for kind in [
-        *kinds,
-        HostPattern(),
-        KEY,
-        PathPattern(),
-        Method(),
-        Integer(0, 9),
-        WorkerCount(8),
-    ]:
+    kinds = [Duration(), Size(), Percentage(), Name(), ListenAddress(), BackendAddress(), Statuses()]
+    for kind in [*kinds, HostPattern(), KEY, PathPattern(), Method(), Integer(0, 9), WorkerCount(8)]:
         try:
             kind.parse(value)
         except PydanticCustomError as error:

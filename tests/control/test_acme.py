@@ -59,9 +59,7 @@ def lasts(left: float, whole: float = 90.0) -> CertKeyPair:
         (lasts(1, whole=6), True),
     ],
 )
-def test_renewal_starts_with_a_third_of_the_lifetime_left(
-    pair: CertKeyPair | None, due: bool
-) -> None:
+def test_renewal_starts_with_a_third_of_the_lifetime_left(pair: CertKeyPair | None, due: bool) -> None:
     assert needs_renewal(pair, NOW) is due
 
 
@@ -76,9 +74,7 @@ def test_failed_name_is_ordered_after_the_others() -> None:
     pairs = {"a.example": None, "b.example": lasts(10)}
     failures = {"a.example": OrderFailure("", 1, NOW - 59, "", refused=True)}
     assert most_urgent_hostname(pairs, failures, NOW) == "b.example"
-    assert most_urgent_hostname({"a.example": None}, failures, NOW) == "a.example", (
-        "others may have it"
-    )
+    assert most_urgent_hostname({"a.example": None}, failures, NOW) == "a.example", "others may have it"
 
 
 def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
@@ -87,9 +83,7 @@ def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
     failures = {name: OrderFailure("", 9, NOW - 2 * DAY, "", refused=True) for name in dead}
     failures["0.example"] = OrderFailure("", 1, NOW - 2 * DAY, "", refused=True)
 
-    assert (
-        most_urgent_hostname({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
-    )
+    assert most_urgent_hostname({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
     assert most_urgent_hostname({**dead, "new.example": None}, failures, NOW) == "new.example"
     assert most_urgent_hostname(dead, failures, NOW) == "0.example", (
         "the name with the fewest failures is first"
@@ -118,9 +112,7 @@ def test_rejected_orders_back_off() -> None:
 async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) -> None:
     """One member's network failure or full disk must not delay the others."""
     directory, listener = "https://127.0.0.1:1/dir", {"address": ":1", "tls": ordered(tmp_path)}
-    config = Config.model_validate(
-        {"listener": {"web": listener}, "acme": {"directory": directory}}
-    )
+    config = Config.model_validate({"listener": {"web": listener}, "acme": {"directory": directory}})
     certificates = CertificateStore(wall_time, lambda: None)
     await certificates.prepare(config)
     certificates.activate(config)
@@ -161,11 +153,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     """Earlier versions let any writer take the lock. It is ignored only after a delay."""
     name, asked = "a.example", list[str]()
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), cluster=True)
-    lock = (
-        Lock(LockRequest("x", 30.0, "k", Actor(source=holder)), 7, NOW - held_for)
-        if holder
-        else None
-    )
+    lock = Lock(LockRequest("x", 30.0, "k", Actor(source=holder)), 7, NOW - held_for) if holder else None
 
     async def propose(command: AcquireLock) -> Reply:
         refusal = Refusal(RefusalCode.LOCK_HELD, "the lock has another holder")

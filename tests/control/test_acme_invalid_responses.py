@@ -89,9 +89,7 @@ class Liar(ThreadingHTTPServer):
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         key = ec.generate_private_key(ec.SECP256R1())
         return (
-            builder.add_extension(names, critical=False)
-            .sign(key, hashes.SHA256())
-            .public_bytes(Encoding.PEM)
+            builder.add_extension(names, critical=False).sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
         )
 
 

@@ -87,9 +87,7 @@ def test_order_survives_many_bad_nonces_in_a_row(liar: Liar) -> None:
     assert "pem" in run_order(question_for(liar))
 
 
-def test_a_request_without_a_response_is_repeated(
-    liar: Liar, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_request_without_a_response_is_repeated(liar: Liar, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(order, "REQUEST_TIMEOUT_S", 1)
     over = threading.Event()
 
@@ -142,9 +140,7 @@ def test_persistent_error_is_classified_and_retries_are_limited(
     assert liar.asked.count("/order") == requests
 
 
-@pytest.mark.parametrize(
-    ("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")]
-)
+@pytest.mark.parametrize(("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")])
 def test_failed_validation_is_classified(liar: Liar, code: str, kind: str) -> None:
     require_a_challenge(liar, code)
 

@@ -89,9 +89,7 @@ def common(**more: Any) -> dict[str, Any]:
 def test_line_has_the_change_revision_author_and_reason() -> None:
     log = Log()
 
-    assert log.write(PutBackend(**common(key="a:1"))) == (
-        f"audit: app: a:1 added; revision 2 {END}"
-    )
+    assert log.write(PutBackend(**common(key="a:1"))) == (f"audit: app: a:1 added; revision 2 {END}")
     assert log.write(
         PatchBackend(**common(key="a:1", fields=BackendFields(weight=3, labels={"zone": "x"})))
     ) == (f"audit: app: a:1 now has weight 3, labels zone=x; revision 3 {END}")
@@ -99,9 +97,7 @@ def test_line_has_the_change_revision_author_and_reason() -> None:
 
 def _over(log: Log) -> EndOverrides:
     """End a temporary drain."""
-    log.write(
-        PatchBackend(**common(key="c:1", fields=BackendFields(state=State.DRAINING), lasts=9.0))
-    )
+    log.write(PatchBackend(**common(key="c:1", fields=BackendFields(state=State.DRAINING), lasts=9.0)))
     return EndOverrides(by=OPS, at=AT + 9, due=intents_due(log.machine.registry, AT + 9))
 
 
@@ -126,9 +122,7 @@ def test_every_kind_of_write_has_a_message() -> None:
     said = (FileBackend("a:1", None, 1, False),)
     lines = {
         "apply-file": log.write(ApplyFile(**common(by=FILE, remembered=(), said=said))),
-        "sync-file": log.write(
-            SyncFile(**common(by=FILE, said=(*said, FileBackend("b:1", "n", 2))))
-        ),
+        "sync-file": log.write(SyncFile(**common(by=FILE, said=(*said, FileBackend("b:1", "n", 2))))),
         "put-backend": log.write(PutBackend(**common(key="c:1", fields=BackendFields(ttl=15.0)))),
         "patch-backend": log.write(
             PatchBackend(**common(key="a:1", fields=BackendFields(state=State.DRAINING)))
@@ -142,9 +136,7 @@ def test_every_kind_of_write_has_a_message() -> None:
         "remove-backend": log.write(RemoveBackend(**common(key="n"))),
     }
     saved = to_dict(log.machine.registry)
-    renewal = AppliedEntry(
-        9, 1, log.machine.registry, True, RenewLease(**common(key="c:1")), _reply()
-    )
+    renewal = AppliedEntry(9, 1, log.machine.registry, True, RenewLease(**common(key="c:1")), _reply())
     lines["renew-lease"] = format_audit_line(renewal)
     lease = log.machine.registry.upstreams["app"].backends["c:1"].lease
     lines["expire-leases"] = log.write(ExpireLeases(at=AT, term=1, due=(("app", "c:1", lease),)))
@@ -175,9 +167,7 @@ def test_every_kind_of_write_has_a_message() -> None:
     assert lines["expire-leases"].endswith("by lease")
     assert lines["move-member"].startswith("audit: member c changed its address to 10.0.0.4:9901; ")
     assert lines["restore"].startswith("audit: restored from a backup: app ")
-    assert lines["end-intents"].startswith(
-        "audit: temporary change expired: app c:1 now has state active"
-    )
+    assert lines["end-intents"].startswith("audit: temporary change expired: app c:1 now has state active")
     assert lines["set-split"].startswith(
         "audit: traffic split of route shop set to 99% to api, 1% to canary; "
     )
@@ -194,15 +184,9 @@ OF_ROLLOUTS = {"offer-rollout", "vote-on-rollout", "end-rollout", "expire-rollou
 
 def test_rollouts_are_logged() -> None:
     log, lines = Log(), dict[str, str]()
-    offer = ProposeRollout(
-        name="x.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=AT
-    )
+    offer = ProposeRollout(name="x.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=AT)
     lines["offer-rollout"] = log.write(offer)
-    of: dict[str, Any] = {
-        "rollout": log.machine.registry.revision,
-        "by": Actor(member="a"),
-        "at": AT,
-    }
+    of: dict[str, Any] = {"rollout": log.machine.registry.revision, "by": Actor(member="a"), "at": AT}
     says = DeclaredBackends({"web": (FileBackend("d:1"),)})
     lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=says.digest(), says=says, **of))
     lines["end-rollout"] = log.write(EndRollout(how="rollback", **of))
@@ -261,9 +245,7 @@ def test_line_length_is_limited() -> None:
     assert len(line) == LINE_MAX
     assert line.endswith(f"...; revision 3 {END}")
     noted = format_audit_line(
-        AppliedEntry(
-            1, 1, log.machine.registry, True, RaiseFeatureLevel(by=by, at=AT, level=1), _reply()
-        )
+        AppliedEntry(1, 1, log.machine.registry, True, RaiseFeatureLevel(by=by, at=AT, level=1), _reply())
     )
     assert len(noted) < 400
 
@@ -290,15 +272,11 @@ def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixt
     )
 
 
-def test_many_upstreams_are_logged_separately_for_each_author(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_many_upstreams_are_logged_separately_for_each_author(caplog: pytest.LogCaptureFixture) -> None:
     log = Log(knows_app=False)
     others = Actor(source="file", member="b")
     commands = [
-        ApplyFile(
-            **common(upstream=f"u{number}", by=by, remembered=None, said=(FileBackend("a:1"),))
-        )
+        ApplyFile(**common(upstream=f"u{number}", by=by, remembered=None, said=(FileBackend("a:1"),)))
         for number, by in enumerate([FILE, others] * (BATCH_THRESHOLD + 1))
     ]
     log_applied([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])

@@ -178,9 +178,7 @@ def test_memory_is_kept_when_an_upstream_leaves_the_file(group: Group, box: Box)
     box.reload(says(web="x", app=None))
     outcome = box.reload(says(web="x", app="a b=2"))
 
-    assert outcome.changed() == [
-        {"upstream": "app", "backend": "b", "what": "changed", "fields": ["weight"]}
-    ]
+    assert outcome.changed() == [{"upstream": "app", "backend": "b", "what": "changed", "fields": ["weight"]}]
     assert group.holds() == "a=9 b=2"
 
 
@@ -294,9 +292,7 @@ def test_new_instance_with_a_higher_version_is_trusted(group: Group, tmp_path: P
     assert group.holds() == "a=2 b=1"
 
 
-def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(
-    group: Group, tmp_path: Path
-) -> None:
+def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(group: Group, tmp_path: Path) -> None:
     """This instance's edit was rejected and reverted; another instance then forced it."""
     first, second = Box(group, tmp_path / "a", "a"), Box(group, tmp_path / "b", "b")
     for box in (first, second):

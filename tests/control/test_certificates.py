@@ -48,10 +48,7 @@ class Files:
             {
                 "listener": {"web": {"address": "127.0.0.1:1", "tls": pair}},
                 "upstream": {
-                    "app": {
-                        "backends": ["https://api.example:8443"],
-                        "tls": {"ca": str(self.ca), **pair},
-                    }
+                    "app": {"backends": ["https://api.example:8443"], "tls": {"ca": str(self.ca), **pair}}
                 },
             }
         )
@@ -87,14 +84,8 @@ def test_key_pair_reports_its_names(files: Files) -> None:
         (lambda files: files.cert.write_bytes(b"\xff\0"), "contains no PEM certificate"),
         (lambda files: files.cert.write_bytes(files.cert.read_bytes()[:500]), "no PEM certificate"),
         (lambda files: files.cert.write_bytes(b"x" * (1024 * 1024 + 1)), "larger than 1 MiB"),
-        (
-            lambda files: files.key.write_bytes(files.cert.read_bytes()),
-            "contains no PEM private key",
-        ),
-        (
-            lambda files: files.key.write_bytes(OTHER.private_key_pem.bytes()),
-            "does not match certificate",
-        ),
+        (lambda files: files.key.write_bytes(files.cert.read_bytes()), "contains no PEM private key"),
+        (lambda files: files.key.write_bytes(OTHER.private_key_pem.bytes()), "does not match certificate"),
         (locked, "is encrypted with a passphrase"),
     ],
 )
@@ -142,9 +133,7 @@ async def store_of(files: Files, changes: list[int], patience: float = 0.0) -> C
 async def test_key_material_appears_only_in_tls_parts(files: Files) -> None:
     store = await store_of(files, [])
     sources = SnapshotInputs(files.config, Registry("id"), certificates=store.current)
-    snapshot = SnapshotBuilder("n", "lb-0").build(
-        sources, 1, {"control/certificates": store.serialize()}
-    )
+    snapshot = SnapshotBuilder("n", "lb-0").build(sources, 1, {"control/certificates": store.serialize()})
 
     assert b"BEGIN PRIVATE" in pack(snapshot).replace(b"RSA ", b"").replace(b"EC ", b"")
     for name, body in snapshot.parts.items():
@@ -317,9 +306,7 @@ def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
     pairs = {(name, name): CertificateRef(name, said) for name, said in names.items()}
     bad = frozenset({("bad", "bad"), ("alone", "alone")})
 
-    tls = (
-        build_worker_config(config, "n", "v", Certificates(pairs, out_of_date=bad)).listeners[0].tls
-    )
+    tls = build_worker_config(config, "n", "v", Certificates(pairs, out_of_date=bad)).listeners[0].tls
 
     assert tls is not None
     assert [each.digest for each in tls.certificates] == ["good", "alone"]
@@ -334,9 +321,7 @@ async def test_expired_certificate_is_logged_even_if_a_reload_saw_it_first(
     store.activate(files.config)
     await store.poll_files()
     await store.poll_files()
-    assert (
-        caplog.text.count("expired at 2001-01-01 00:00 UTC: the previous version stays in use") == 1
-    )
+    assert caplog.text.count("expired at 2001-01-01 00:00 UTC: the previous version stays in use") == 1
 
 
 async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptureFixture) -> None:
@@ -357,11 +342,7 @@ async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptu
     ("listener", "upstream", "words"),
     [
         ('client_auth = "require"', "", "client_auth has no effect without tls"),
-        (
-            'TLS\nclient_auth = "require"',
-            "",
-            "client_auth requires client_ca to verify client certificates",
-        ),
+        ('TLS\nclient_auth = "require"', "", "client_auth requires client_ca to verify client certificates"),
         ('TLS\nclient_ca = "ca.pem"', "", 'client_ca has no effect while client_auth is "none"'),
         ('TLS\ntls_min = "1.1"', "", "1.1"),
         ("", 'tls = { cert = "a.pem" }', "cert requires key"),
@@ -374,9 +355,7 @@ def test_invalid_tls_config_is_an_error(
     files: Files, tmp_path: Path, listener: str, upstream: str, words: str
 ) -> None:
     listener = listener.replace("TLS", 'tls = { cert = "a.pem", key = "a.key" }')
-    text = (
-        f'[listener.web]\naddress = ":1"\n{listener}\n[upstream.app]\nbackends = []\n{upstream}\n'
-    )
+    text = f'[listener.web]\naddress = ":1"\n{listener}\n[upstream.app]\nbackends = []\n{upstream}\n'
     (tmp_path / "lb.toml").write_text(text)
     with pytest.raises(Exception, match="nothing was changed") as raised:
         load(str(tmp_path / "lb.toml"), {})
@@ -403,9 +382,7 @@ async def probe(origin_cert: trustme.LeafCert, name: str, **fields: Any) -> Prob
     try:
         check = Check.model_validate({"path": "/", **fields})
         address = f"https://127.0.0.1:{port}"
-        return await asker.probe(
-            ProbeTarget("app", address, "a.example:443", check, trusting, name)
-        )
+        return await asker.probe(ProbeTarget("app", address, "a.example:443", check, trusting, name))
     finally:
         await asker.close()
         server.close()
@@ -417,8 +394,7 @@ async def test_probe_uses_tls() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cert", "cure"),
-    [(OTHER, "tls.server_name"), (trustme.CA().issue_cert("a.example"), "tls.ca")],
+    ("cert", "cure"), [(OTHER, "tls.server_name"), (trustme.CA().issue_cert("a.example"), "tls.ca")]
 )
 async def test_probe_rejects_an_untrusted_certificate(cert: trustme.LeafCert, cure: str) -> None:
     answer = await probe(cert, "a.example")

@@ -46,9 +46,7 @@ class Group:
     def do(self, command: Command, **more: Any) -> None:
         self.registry, reply = apply(self.registry, command)
         assert reply.refusal is None, reply.refusal
-        applied = AppliedEntry(
-            1, 1, self.registry, changed=True, command=command, reply=reply, **more
-        )
+        applied = AppliedEntry(1, 1, self.registry, changed=True, command=command, reply=reply, **more)
         self.history.on_applied([applied])
 
     def told(self, since: float = 0.0) -> list[dict[str, Any]]:
@@ -68,12 +66,7 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> No
     group.do(add())
     group.do(
         PatchBackend(
-            upstream="app",
-            key=KEY,
-            by=OPS,
-            at=AT,
-            force=True,
-            fields=BackendFields(state=State.DRAINING),
+            upstream="app", key=KEY, by=OPS, at=AT, force=True, fields=BackendFields(state=State.DRAINING)
         )
     )
     group.do(SetSplit(route="r", shares=(("app", 0.9), ("new", 0.1)), by=OPS, at=AT))
@@ -151,9 +144,7 @@ def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
     assert [each["text"] for each in group.told(AT - 3600)] == ["started", "app: 10.0.0.2:80 added"]
 
 
-def test_history_survives_a_restart_and_drops_month_old_changes(
-    group: Group, tmp_path: Path
-) -> None:
+def test_history_survives_a_restart_and_drops_month_old_changes(group: Group, tmp_path: Path) -> None:
     group.do(add(at=AT - 40 * 86_400))
     group.do(add("10.0.0.2:80"))
     group.history.flush()
@@ -215,9 +206,7 @@ def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path)
     assert (tmp_path / CHANGES_FILE).read_text().count("\n") == 2
 
 
-def test_file_size_is_limited(
-    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_size_is_limited(group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_history, "HISTORY_BYTES_MAX", 2_000)
     for number in range(100):
         group.history.record("note", f"number {number}")

@@ -73,9 +73,7 @@ async def test_reload_ends_even_after_an_internal_error() -> None:
     assert told == ["internal error; see the log for details"]
 
 
-async def test_uptime_is_correct_after_the_clock_is_set(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_uptime_is_correct_after_the_clock_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a machine without a clock battery reported fifty years of uptime."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._loop, controller._began = SimpleNamespace(time=lambda: 50.0), 20.0

@@ -34,9 +34,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
 
 
 @asynccontextmanager
-async def parsing(
-    path: str = "lb.toml", first: ParserProcess | None = None
-) -> AsyncIterator[ParserClient]:
+async def parsing(path: str = "lb.toml", first: ParserProcess | None = None) -> AsyncIterator[ParserClient]:
     made = ParserClient(path, first)
     try:
         yield made
@@ -133,9 +131,7 @@ async def test_parser_killed_while_parsing_fails_once(folder: ConfigDir) -> None
         await parser.parse()
 
 
-def test_parser_startup_failure_is_reported(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_parser_startup_failure_is_reported(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write(SMALLEST)
     folder.write("raise SystemExit('no lb here')", "lb/__init__.py")
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
@@ -182,9 +178,7 @@ def test_blocking_plugin_code_ends_with_its_parser(folder: ConfigDir) -> None:
     until(lambda: not is_alive(pid), "its end")
 
 
-def test_parser_spawn_failure_is_reported(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_parser_spawn_failure_is_reported(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
@@ -192,9 +186,7 @@ def test_parser_spawn_failure_is_reported(
         parse_once()
 
 
-def test_parser_from_another_build_is_rejected(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_parser_from_another_build_is_rejected(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(module, "BUILD_ID", "another")
 
@@ -249,9 +241,7 @@ async def test_first_parser_is_a_fork_that_parses_in_advance(folder: ConfigDir) 
         assert pid_of(parser) == first.pid
 
 
-async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(
-    folder: ConfigDir,
-) -> None:
+async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(folder: ConfigDir) -> None:
     folder.write("oops")
     first = forked_and_asked()
     assert select.select([first.stdout], [], [], 10)[0]

@@ -205,11 +205,7 @@ async def test_reconnecting_worker_gets_only_missing_parts() -> None:
     after.assembly.load(house.kept[0])
     after.assembly.put("upstream/old/0", house.kept[0].parts["upstream/app/0"])
     house.publisher.attach(0, after.send, after.assembly.digests, number=1)
-    assert after.read() == [
-        ("gone", "upstream/old/0"),
-        ("part", "verdicts"),
-        ("commit", 2),
-    ]
+    assert after.read() == [("gone", "upstream/old/0"), ("part", "verdicts"), ("commit", 2)]
     parts = house.publisher.snapshot.worker_parts()
     assert after.assembly.digests == {name: digest(body) for name, body in parts.items()}
 
@@ -255,9 +251,7 @@ async def test_disconnected_worker_is_not_awaited() -> None:
     assert behind == set()
 
 
-async def test_write_beyond_the_waiter_limit_is_still_committed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_write_beyond_the_waiter_limit_is_still_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     """If it were reported as not applied, the caller would repeat it."""
     monkeypatch.setattr("lb.control.publisher.WAITERS_MAX", 0)
     house = House(config_of("10.0.0.1:80"))

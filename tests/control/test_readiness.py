@@ -60,19 +60,14 @@ def test_only_isolated_instance_becomes_unready_after_a_delay(member: Member) ->
     member.check(100.0 + ISOLATED_AFTER_S - 1)
     assert not why(member)
     member.check(100.0 + ISOLATED_AFTER_S)
-    assert (
-        why(member)
-        == "this instance cannot reach any usable backend, although member b can reach some"
-    )
+    assert why(member) == "this instance cannot reach any usable backend, although member b can reach some"
     member.up = True
     member.check(200.0)
     assert not why(member)
     assert member.changes == 2, "workers are notified of each change"
 
 
-def test_all_stay_ready_if_none_reaches_a_backend(
-    member: Member, news: dict[str, dict[str, Any]]
-) -> None:
+def test_all_stay_ready_if_none_reaches_a_backend(member: Member, news: dict[str, dict[str, Any]]) -> None:
     member.up = False
     for at in range(100):
         news["b"] = {"reaches": at < 5}  # Member b lost them too, and reports it later.
@@ -102,9 +97,7 @@ def test_backend_state_decides_whether_it_counts_as_reachable(instance: FakeInst
     assert readiness.has_usable_backend(instance)
     for upstream, key in known:
         instance.force(upstream, key, "down", "a test")
-    assert readiness.has_usable_backend(instance) is not bool(known), (
-        "without any there is none to reach"
-    )
+    assert readiness.has_usable_backend(instance) is not bool(known), "without any there is none to reach"
 
 
 def test_workers_report_isolation_on_the_ready_path() -> None:

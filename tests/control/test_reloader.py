@@ -86,8 +86,7 @@ class Worker:
             change = self.assembly.commit(fields["number"])
             if change.upstreams is not None:
                 self.upstreams = {
-                    name: [each.address for each in endpoints]
-                    for name, endpoints in change.upstreams.items()
+                    name: [each.address for each in endpoints] for name, endpoints in change.upstreams.items()
                 }
             if change.config is not None:
                 self.addresses = [a for each in change.config.listeners for a in each.addresses]
@@ -129,9 +128,7 @@ class House:
     def sources(self) -> SnapshotInputs:
         now = self.in_force
         return SnapshotInputs(
-            config=now.loaded.config,
-            registry=self.store.registry,
-            resolved=self.resolver.resolved,
+            config=now.loaded.config, registry=self.store.registry, resolved=self.resolver.resolved
         )
 
     def adopt(self, in_force: ActiveConfig) -> None:
@@ -142,9 +139,7 @@ class House:
     async def begin(self) -> None:
         self.in_force = ActiveConfig(await self.parse(), 1, str(self.path), 0.0)
         self.resolver = Resolver(lambda: None, self.look_up)
-        self.publisher = SnapshotPublisher(
-            SnapshotBuilder("a", "lb-0"), self.sources, lambda *_: None
-        )
+        self.publisher = SnapshotPublisher(SnapshotBuilder("a", "lb-0"), self.sources, lambda *_: None)
         self.store.subscribe(lambda _: self.publisher.schedule_publish())
         hands = ReloaderDeps(
             parse=self.parse,
@@ -273,9 +268,7 @@ async def test_a_port_in_use_changes_nothing(tmp_path: Path) -> None:
         house.supervisor.held = {"127.0.0.1:8080"}
         house.supervisor.taken = {"127.0.0.1:8082"}
         more = 'address = ["127.0.0.1:8080", "127.0.0.1:8081", "127.0.0.1:8082"]'
-        house.write(
-            FILE.replace('address = "127.0.0.1:8080"', more).replace("10.0.0.2", "10.0.0.9")
-        )
+        house.write(FILE.replace('address = "127.0.0.1:8080"', more).replace("10.0.0.2", "10.0.0.9"))
         with pytest.raises(StartError, match="8082 is in use"):
             await house.reloader.reload(BY)
         assert house.supervisor.held == {"127.0.0.1:8080"}
@@ -323,13 +316,9 @@ async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
 # Registry rejections
 
 
-async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(
-    tmp_path: Path,
-) -> None:
+async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
-        house.write(
-            FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n'
-        )
+        house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n')
         reply = await house.reloader.reload(BY)
         assert [each["upstream"] for each in reply["refused"]] == ["app"]
         assert reply["refused"][0]["reason"] == "would-empty"
@@ -465,8 +454,7 @@ async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> 
 async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         replies = await asyncio.gather(
-            *(house.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)),
-            return_exceptions=True,
+            *(house.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)), return_exceptions=True
         )
         done = [each["generation"] for each in replies if isinstance(each, dict)]
         refused = [each for each in replies if isinstance(each, OperatorError)]
@@ -577,9 +565,7 @@ async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -
     async with house_of(tmp_path, preview("theirs", "filled", "free")) as house:
         house.others = {"b": {"upstreams": ["app", "theirs"]}}
         by = Actor(member="a", source="api")
-        put = PutBackend(
-            upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields()
-        )
+        put = PutBackend(upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields())
         await house.store.propose(put)
         house.write(preview("new1", "new2"))
         assert (await house.reloader.reload(BY))["refused"] == []

@@ -65,9 +65,7 @@ class Parser:
         return SimpleNamespace(config=config, rollout=None)
 
 
-def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(
-    tmp_path: Path,
-) -> None:
+def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(tmp_path: Path) -> None:
     asyncio.run(offer_too_much(tmp_path))
 
 

@@ -22,9 +22,7 @@ def test_saved_addresses_are_read_after_a_restart(tmp_path: Path) -> None:
     assert AddressCache(tmp_path).read() == {}
 
 
-async def test_never_resolved_name_delays_startup_temporarily(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_never_resolved_name_delays_startup_temporarily(monkeypatch: pytest.MonkeyPatch) -> None:
     names = Names(known=["10.0.0.1"])
     names.failures["silent"] = LookupFailedError(0, "no answer")
     resolver = Resolver(Changes(), names)

@@ -57,9 +57,7 @@ def test_truncated_response_still_yields_all_addresses() -> None:
 
 
 def test_firewall_blocking_tcp_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        naming, "SERVER_TIMEOUT_S", 60
-    )  # Otherwise a busy machine would report a timeout.
+    monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 60)  # Otherwise a busy machine would report a timeout.
     monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 60)
     with DnsServer() as server:
         server.cut, server.sets_truncated = 20, True
@@ -150,10 +148,7 @@ def test_srv_lookup_returns_the_targets_with_the_best_priority() -> None:
         assert sorted(found.addresses) == ["10.0.0.1:8001", "10.0.0.2:8001", "[2001:db8::1]:8002"]
         assert found.ttl == 9.0
         server.records["_http._tcp.app.test.", "SRV"] = ["10 5 8001 one.test.", "10 5 1 no.test."]
-        assert ask(server, "srv://_http._tcp.app.test").addresses == (
-            "10.0.0.1:8001",
-            "10.0.0.2:8001",
-        )
+        assert ask(server, "srv://_http._tcp.app.test").addresses == ("10.0.0.1:8001", "10.0.0.2:8001")
         server.records["_http._tcp.app.test.", "SRV"] = ["0 0 0 ."]
         with pytest.raises(NoSuchNameError):
             ask(server, "srv://_http._tcp.app.test")
@@ -213,6 +208,4 @@ async def test_invalid_line_in_the_system_file_does_not_break_lookups(
     for _ in range(2):
         with pytest.raises(LookupFailedError):
             await names("srv://_http._tcp.app.test")
-        assert (await names("127.0.0.1")).addresses == ("127.0.0.1",), (
-            "the system resolver was queried"
-        )
+        assert (await names("127.0.0.1")).addresses == ("127.0.0.1",), "the system resolver was queried"

@@ -153,9 +153,7 @@ async def test_hanging_lookup_blocks_nothing() -> None:
     await resolver.close()
 
 
-async def test_name_is_resolved_again_when_its_ttl_expires(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_name_is_resolved_again_when_its_ttl_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     names = Names(app=["10.0.0.1"], api=["10.0.0.2"])
     names.ttl = 0.0
@@ -166,9 +164,7 @@ async def test_name_is_resolved_again_when_its_ttl_expires(
     await resolver.close()
 
 
-async def test_nxdomain_is_trusted_only_if_it_persists(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_nxdomain_is_trusted_only_if_it_persists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     monkeypatch.setattr(resolving, "NXDOMAIN_SPAN_S", 0.2)
     names, changes = Names(app=["10.0.0.1"]), Changes()
@@ -194,9 +190,7 @@ async def test_dns_outage_removes_no_endpoints(monkeypatch: pytest.MonkeyPatch) 
     names.ttl = 0.0
     resolver = Resolver(changes, names, retry=0.01)
     clock = SimpleNamespace(
-        time=lambda: real() + passed,
-        create_task=loop.create_task,
-        call_at=lambda _, act: loop.call_soon(act),
+        time=lambda: real() + passed, create_task=loop.create_task, call_at=lambda _, act: loop.call_soon(act)
     )
     monkeypatch.setattr(resolver, "_loop", clock)
     resolver.watch(["app:80"])

@@ -129,10 +129,7 @@ class End:
         self._progress = folder / f"{role}.progress"
         words = [role, str(self._progress), how, *([] if port is None else [str(port)])]
         self.process = subprocess.Popen(
-            [sys.executable, __file__, *words],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
+            [sys.executable, __file__, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
 
     @property

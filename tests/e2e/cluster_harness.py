@@ -31,9 +31,7 @@ class Network(Protocol):
 class Instance(Daemon):
     """A cluster member. Its peers connect to `peer_address`."""
 
-    def __init__(
-        self, folder: Path, name: str, *, network: Network | None = None, **more: Any
-    ) -> None:
+    def __init__(self, folder: Path, name: str, *, network: Network | None = None, **more: Any) -> None:
         [self.peer_port] = free_ports(1)
         self.peer_address = f"127.0.0.1:{self.peer_port}"
         if network is not None:
@@ -124,9 +122,7 @@ class Cluster:
         make: type[Instance] = Instance,
         **options: Any,
     ) -> None:
-        self.instances = {
-            name: make(folder / name, name, network=network, **options) for name in names
-        }
+        self.instances = {name: make(folder / name, name, network=network, **options) for name in names}
         self.members = {each.name: each.peer_address for each in self.instances.values()}
         self.config = config
         for instance in self:
@@ -209,9 +205,7 @@ class Cluster:
 
     def log(self, lines: int = 12) -> str:
         """Return the tail of each instance's log."""
-        return "\n".join(
-            f"--- {each.name}\n" + "\n".join(each.log().splitlines()[-lines:]) for each in self
-        )
+        return "\n".join(f"--- {each.name}\n" + "\n".join(each.log().splitlines()[-lines:]) for each in self)
 
     def end(self) -> None:
         """Stop all instances and clean up."""

@@ -54,9 +54,7 @@ def daemon(tmp_path: Path) -> Iterator[Make]:
         yield make
 
 
-NO_BACKENDS = (
-    '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 404 }\n'
-)
+NO_BACKENDS = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 404 }\n'
 
 
 @pytest.fixture(scope="module")

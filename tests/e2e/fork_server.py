@@ -77,8 +77,7 @@ class ForkServer:
             )
         self.belongings = {
             f"process {self._process.pid}",
-            f"descriptor {self._way.fileno()} of "
-            + os.readlink(f"/proc/self/fd/{self._way.fileno()}"),
+            f"descriptor {self._way.fileno()} of " + os.readlink(f"/proc/self/fd/{self._way.fileno()}"),
         }
         atexit.register(self.end)
 

@@ -125,9 +125,7 @@ class UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def connection_to(
-    place: int | str, timeout: float, host: str = "127.0.0.1"
-) -> http.client.HTTPConnection:
+def connection_to(place: int | str, timeout: float, host: str = "127.0.0.1") -> http.client.HTTPConnection:
     """Return a connection to a port of `host`, or to the path of a unix socket."""
     if isinstance(place, str):
         return UnixConnection(place, timeout)
@@ -302,8 +300,7 @@ class Daemon:
         """Return the workers' process ids, once all are there."""
         return (
             until(
-                lambda: len(found := self.children("worker")) == self.workers_count and found,
-                "all workers",
+                lambda: len(found := self.children("worker")) == self.workers_count and found, "all workers"
             )
             or []
         )

@@ -196,9 +196,7 @@ class Wrk:
             how += ["-s", str(script)]
         self._seconds = seconds
         self._process = subprocess.Popen(
-            [program("wrk"), *how, f"http://127.0.0.1:{port}{path}"],
-            stdout=subprocess.PIPE,
-            text=True,
+            [program("wrk"), *how, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True
         )
 
     @property

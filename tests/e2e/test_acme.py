@@ -127,8 +127,7 @@ def shown(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
 def shown_at(port: int, name: str, root: str) -> dict[str, Any]:
     trust = ssl.create_default_context(cadata=root)
     with trust.wrap_socket(
-        socket.create_connection(("127.0.0.1", port), PATIENCE),
-        server_hostname=name,
+        socket.create_connection(("127.0.0.1", port), PATIENCE), server_hostname=name
     ) as sock:
         return dict(sock.getpeercert() or {})
 
@@ -142,9 +141,7 @@ def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
     """Install a 90-day certificate with the given days left, and return its identifier."""
     now, authority = datetime.now(UTC), trustme.CA()
     pair = authority.issue_cert(
-        name,
-        not_before=now - timedelta(days=90 - left),
-        not_after=now + timedelta(days=left),
+        name, not_before=now - timedelta(days=90 - left), not_after=now + timedelta(days=left)
     )
     work_dir = daemon.data_dir / "acme"
     work_dir.mkdir(parents=True, exist_ok=True)
@@ -154,9 +151,7 @@ def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
     return authority.cert_pem.bytes().decode()
 
 
-def test_instance_obtains_missing_certificates(
-    web: Web, daemon: Make, backends: list[Backend]
-) -> None:
+def test_instance_obtains_missing_certificates(web: Web, daemon: Make, backends: list[Backend]) -> None:
     names = ["a.example", "b.example"]
     for name in names:
         web.lead(name)
@@ -185,9 +180,7 @@ def test_instance_obtains_missing_certificates(
 
 
 @pytest.mark.parametrize("web", [True], indirect=True, ids=["customers only"])
-def test_certificate_is_renewed_before_it_expires(
-    web: Web, daemon: Make, backends: list[Backend]
-) -> None:
+def test_certificate_is_renewed_before_it_expires(web: Web, daemon: Make, backends: list[Backend]) -> None:
     """The old certificate is served until the new one is loaded, also after a restart."""
     web.lead("a.example")
     one = daemon(web.config(["a.example"], backends[0]).replace("HERE", "127.0.0.1"))
@@ -206,9 +199,7 @@ def test_certificate_is_renewed_before_it_expires(
     )
 
 
-def test_failed_order_reports_the_error_from_the_ca(
-    web: Web, daemon: Make, backends: list[Backend]
-) -> None:
+def test_failed_order_reports_the_error_from_the_ca(web: Web, daemon: Make, backends: list[Backend]) -> None:
     """An unresolvable name does not delay other names, and is not retried in a loop."""
     began = time.monotonic()
     web.lead("a.example")
@@ -217,13 +208,9 @@ def test_failed_order_reports_the_error_from_the_ca(
     serves(one, "a.example", web.authority.root())
     until(lambda: "lost.example" in lb(one, "status").out, "a word in the status")
 
-    assert (
-        "lost.example: cannot obtain a certificate from https://127.0.0.1:" in lb(one, "status").out
-    )
+    assert "lost.example: cannot obtain a certificate from https://127.0.0.1:" in lb(one, "status").out
     assert "could not resolve" in one.log()
-    assert 'lb_tls_cert_error{listener="web",names="lost.example.pem"} 1.0' in (
-        one.admin("/metrics").text
-    )
+    assert 'lb_tls_cert_error{listener="web",names="lost.example.pem"} 1.0' in (one.admin("/metrics").text)
     os.kill(one.controller(), signal.SIGKILL)
     one.ready()
     until(lambda: "lost.example" in lb(one, "status").out, "the same of the next controller")
@@ -251,8 +238,7 @@ def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: lis
         assert instance.admin("/v1/config/reload", "POST").status == 200
         if number == 1:
             until(
-                lambda: "delaying the certificate request until b and c can" in three["a"].log(),
-                "it waits",
+                lambda: "delaying the certificate request until b and c can" in three["a"].log(), "it waits"
             )
     for instance in three:
         serves(instance, "d.example", root)
@@ -315,9 +301,7 @@ class Runs:
 
 
 @pytest.fixture
-def runs(
-    tmp_path: Path, web: Web, backends: list[Backend], monkeypatch: pytest.MonkeyPatch
-) -> Runs:
+def runs(tmp_path: Path, web: Web, backends: list[Backend], monkeypatch: pytest.MonkeyPatch) -> Runs:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "kept"))
     monkeypatch.delenv("STATE_DIRECTORY", raising=False)
     monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(web.authority.ca))
@@ -338,23 +322,16 @@ def test_run_without_config_orders_once_and_stores_the_certificate(web: Web, run
     assert web.authority.said("Issued certificate") == 1
 
 
-def test_failed_order_is_reported_without_a_self_signed_fallback(
-    runs: Runs, tmp_path: Path
-) -> None:
+def test_failed_order_is_reported_without_a_self_signed_fallback(runs: Runs, tmp_path: Path) -> None:
     own = tmp_path / "kept/accord-lb/self-signed"
     with runs.started("nowhere.example") as (each, port):
-        until(
-            lambda: "nowhere.example: cannot obtain a certificate from" in each.said,
-            lambda: each.said,
-        )
+        until(lambda: "nowhere.example: cannot obtain a certificate from" in each.said, lambda: each.said)
         with pytest.raises(ssl.SSLError, match="alert"):
             shown_at(port, "nowhere.example", "")
     assert list(own.iterdir()) == []
 
 
-def test_non_public_name_gets_a_reusable_self_signed_certificate(
-    runs: Runs, tmp_path: Path
-) -> None:
+def test_non_public_name_gets_a_reusable_self_signed_certificate(runs: Runs, tmp_path: Path) -> None:
     own, numbers = tmp_path / "kept/accord-lb/self-signed/localhost.pem", set()
     for _ in range(2):
         with runs.started("localhost") as (each, port):

@@ -61,8 +61,7 @@ def processes() -> Iterator[list[Process]]:
 def config_for(processes: list[Process], more: str) -> str:
     addresses = ", ".join(f'"{each.address}"' for each in processes)
     return (
-        '[listener.web]\naddress = "127.0.0.1:{port}"\n'
-        f"[upstream.app]\nbackends = [{addresses}]\n{more}\n"
+        f'[listener.web]\naddress = "127.0.0.1:{{port}}"\n[upstream.app]\nbackends = [{addresses}]\n{more}\n'
     )
 
 
@@ -70,9 +69,7 @@ def is_out(one: Daemon, address: str) -> bool:
     return bool(one.admin(f"/v1/upstreams/app/backends/{address}").json()["ejected"])
 
 
-def test_suspended_backend_is_removed_and_recovers(
-    processes: list[Process], shared: Shared
-) -> None:
+def test_suspended_backend_is_removed_and_recovers(processes: list[Process], shared: Shared) -> None:
     """Faults 1 and 2: the health check removes it after a bounded number of slow requests."""
     check = (
         'health = { path = "/healthz", interval = "200ms", timeout = "300ms", fall = 2 }\n'
@@ -170,9 +167,7 @@ def test_saturated_backend_has_a_bounded_queue(backends: list[Backend], daemon: 
         assert all(each.headers["Retry-After"] for each in answers)
         full.hold.set()
         assert holding.result(PATIENCE).status == 200
-    assert not is_out_of(one, "full", full.address), (
-        "the proxy's limits do not count against the backend"
-    )
+    assert not is_out_of(one, "full", full.address), "the proxy's limits do not count against the backend"
 
 
 def is_out_of(one: Daemon, upstream: str, address: str) -> bool:
@@ -180,9 +175,7 @@ def is_out_of(one: Daemon, upstream: str, address: str) -> bool:
 
 
 @pytest.mark.parametrize("answers", [1, 2, 3])
-def test_backend_closing_keep_alive_connections_loses_no_requests(
-    shared: Shared, answers: int
-) -> None:
+def test_backend_closing_keep_alive_connections_loses_no_requests(shared: Shared, answers: int) -> None:
     """Fault 13."""
     backend = Backend("a")
     served = 0
@@ -223,9 +216,7 @@ def test_truncated_response_never_looks_complete(shared: Shared) -> None:
         backend.close()
 
 
-def test_backend_that_drops_syns_is_removed_in_bounded_time(
-    backends: list[Backend], daemon: Make
-) -> None:
+def test_backend_that_drops_syns_is_removed_in_bounded_time(backends: list[Backend], daemon: Make) -> None:
     """Fault 5: a full accept queue ignores SYNs, like a firewall that drops packets."""
     with contextlib.ExitStack() as stack:
         hole = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))

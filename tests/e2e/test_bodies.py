@@ -57,9 +57,7 @@ def in_front_of(daemon: Make, port: int) -> Daemon:
 
 @pytest.mark.parametrize("how", ["length", "chunked"])
 @pytest.mark.parametrize("kind", ["upload", "download"])
-def test_huge_body_is_streamed_in_bounded_memory(
-    daemon: Make, tmp_path: Path, kind: str, how: str
-) -> None:
+def test_huge_body_is_streamed_in_bounded_memory(daemon: Make, tmp_path: Path, kind: str, how: str) -> None:
     there, here = ("taker", "sender") if kind == "upload" else ("giver", "asker")
     with end_of(tmp_path, there, how) as backend:
         one = in_front_of(daemon, int(backend.hear()))

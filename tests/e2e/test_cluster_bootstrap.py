@@ -45,10 +45,7 @@ def test_three_instances_started_concurrently_form_a_cluster(group: MakeGroup, p
         assert each.routes() == {"a", "b"}
     assert Counter(each.status()["role"] for each in three) == {"leader": 1, "follower": 2}
     # The three files are identical, so they produce a single change.
-    assert (
-        three["a"].admin("/v1/upstreams/app").json()["revision"]
-        <= three.leader().status()["revision"]
-    )
+    assert three["a"].admin("/v1/upstreams/app").json()["revision"] <= three.leader().status()["revision"]
     assert len(three.wait_for_agreement("source")) == 2
 
 
@@ -145,9 +142,7 @@ def test_duplicate_member_name_is_not_admitted(group: MakeGroup, alone: Alone, p
 
 
 @pytest.mark.long
-def test_members_of_different_clusters_reject_each_other(
-    group: MakeGroup, alone: Alone, plain: str
-) -> None:
+def test_members_of_different_clusters_reject_each_other(group: MakeGroup, alone: Alone, plain: str) -> None:
     three = group(plain).start()
     other = alone("x")
     other.configure(plain, {"x": other.peer_address})

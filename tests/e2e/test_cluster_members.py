@@ -72,9 +72,7 @@ def test_a_member_is_removed_and_knows_it(three: Cluster) -> None:
     term = others[0].status()["term"]
     gone.end()
     gone.launch()
-    until(
-        lambda: gone.cluster_view()["state"] == "removed", lambda: f"it still knows\n{gone.log()}"
-    )
+    until(lambda: gone.cluster_view()["state"] == "removed", lambda: f"it still knows\n{gone.log()}")
     assert others[0].status()["term"] == term
 
 
@@ -110,9 +108,7 @@ def test_a_member_is_replaced(three: Cluster, plain: str) -> None:
 # --- Tokens -------------------------------------------------------------------------------------
 
 
-def test_cloned_member_cannot_declare_its_peers_lost(
-    three: Cluster, alone: Alone, plain: str
-) -> None:
+def test_cloned_member_cannot_declare_its_peers_lost(three: Cluster, alone: Alone, plain: str) -> None:
     """A rejection proves that the peers are alive. Otherwise a clone would split the cluster."""
     member, copy = three.followers()[0], alone("d")
     member.stop()

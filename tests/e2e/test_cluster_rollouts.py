@@ -92,9 +92,7 @@ def uses_config(instance: Instance, source: str) -> bool:
     return source in instance.admin("/v1/status", timeout=5.0).json()["config"]["source"]
 
 
-def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(
-    three: Cluster, config: str
-) -> None:
+def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluster, config: str) -> None:
     asked = three.followers()[0]
     answer = offer(asked, config)
     assert answer.status == 201, answer.text
@@ -224,9 +222,7 @@ def test_the_leader_dies_before_it_is_confirmed(three: Cluster, config: str) -> 
     until(lambda: leader.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")
 
 
-def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(
-    three: Cluster, config: str
-) -> None:
+def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(three: Cluster, config: str) -> None:
     newcomer = three.followers()[0]
     asked = next(each for each in three if each is not newcomer)
     newcomer.end()

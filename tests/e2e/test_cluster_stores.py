@@ -48,10 +48,7 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
 
         server.start()
         until(lambda: b.put(backends[1].address, weight=3).status == 200, "it is written to")
-        until(
-            lambda: a.backends()[backends[1].address]["weight"] == 3,
-            "the other instance sees the change",
-        )
+        until(lambda: a.backends()[backends[1].address]["weight"] == 3, "the other instance sees the change")
     finally:
         for each in pair:
             each.end()
@@ -69,14 +66,7 @@ def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Pa
         group.start()
         workers = [each.workers() for each in group]
         before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
-        words = [
-            "store",
-            "migrate",
-            "--admin",
-            f"http://127.0.0.1:{a.admin_port}",
-            "--to",
-            server.url,
-        ]
+        words = ["store", "migrate", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
         moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
         assert moved.exit_code == 0, moved.output
         assert "lb reload" in moved.output

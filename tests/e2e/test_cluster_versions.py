@@ -58,9 +58,7 @@ def test_two_versions_form_one_cluster(group: MakeGroup, plain: str, tmp_path: P
     three.wait_on_all(lambda each: each.admin("/v1/locks/x").status == 200, "known to all")
 
 
-def renew_program(
-    three: Cluster, instance: Instance, environ: dict[str, str] | None = None
-) -> None:
+def renew_program(three: Cluster, instance: Instance, environ: dict[str, str] | None = None) -> None:
     """Switch an instance to this version or another one."""
     instance.end()
     instance.environ = environ or {}

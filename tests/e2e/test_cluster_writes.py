@@ -185,9 +185,7 @@ class Stream:
     """An instance's event stream, starting at a given revision."""
 
     def __init__(self, instance: Instance, path: str, last: int | None = None) -> None:
-        self._connection = http.client.HTTPConnection(
-            "127.0.0.1", instance.admin_port, timeout=PATIENCE
-        )
+        self._connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)
         fields = {} if last is None else {"Last-Event-ID": str(last)}
         self._connection.request("GET", path, headers=fields)
         self.answer = self._connection.getresponse()
@@ -223,9 +221,7 @@ def test_events_are_the_same_everywhere_and_can_be_resumed(three: Cluster) -> No
 # --- Files --------------------------------------------------------------------------------------
 
 
-def test_same_edit_in_all_config_files_is_applied_once(
-    three: Cluster, farm: dict[str, Backend]
-) -> None:
+def test_same_edit_in_all_config_files_is_applied_once(three: Cluster, farm: dict[str, Backend]) -> None:
     """A late reload does not undo API changes made in the meantime."""
     members = three.members
     q = farm["q"].address

@@ -67,9 +67,7 @@ def test_the_demo_serves_and_ends_with_ctrl_c(start: list[Command], tmp_path: Pa
     assert "Traceback" not in each.said
 
 
-def test_suggested_commands_work_in_the_starting_directory(
-    start: list[Command], tmp_path: Path
-) -> None:
+def test_suggested_commands_work_in_the_starting_directory(start: list[Command], tmp_path: Path) -> None:
     each, _, _ = demo(start, tmp_path)
     tried = [
         line.strip()
@@ -117,15 +115,11 @@ def test_demo_reports_which_port_is_in_use(
     assert each.left_on_disk == []
 
 
-def test_second_demo_reports_that_the_first_is_running(
-    start: list[Command], tmp_path: Path
-) -> None:
+def test_second_demo_reports_that_the_first_is_running(start: list[Command], tmp_path: Path) -> None:
     _, proxy, admin = demo(start, tmp_path)
     directory = tmp_path / "second"
     directory.mkdir()
-    second = Command(
-        directory, "demo", "--port", str(proxy), "--admin-port", str(admin), program=True
-    )
+    second = Command(directory, "demo", "--port", str(proxy), "--admin-port", str(admin), program=True)
     start.append(second)
 
     assert second.process.wait(PATIENCE) == 7
@@ -280,9 +274,7 @@ def test_cluster_demo_reports_which_port_is_in_use(
     assert each.left_on_disk == []
 
 
-def test_demo_does_not_import_code_from_the_working_directory(
-    start: list[Command], tmp_path: Path
-) -> None:
+def test_demo_does_not_import_code_from_the_working_directory(start: list[Command], tmp_path: Path) -> None:
     """Python searches there first, and it may be /tmp or an unpacked archive."""
     ran = tmp_path / "ran"
     directory = tmp_path / "folder"
@@ -294,7 +286,5 @@ def test_demo_does_not_import_code_from_the_working_directory(
     started = Command(directory, "demo", *map(str, words), program=True)
     start.append(started)
 
-    until(
-        lambda: "Press Ctrl-C to stop the demo" in started.said, "the demo to serve", GROUP_PATIENCE
-    )
+    until(lambda: "Press Ctrl-C to stop the demo" in started.said, "the demo to serve", GROUP_PATIENCE)
     assert not ran.exists(), ran.read_text()

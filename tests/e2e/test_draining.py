@@ -46,9 +46,7 @@ def test_drain_shows_remaining_requests_until_done(backends: list[Backend], shar
         assert "has no requests left" in draining.done()
 
 
-def test_removed_backend_shows_as_leaving_and_can_be_aborted(
-    backends: list[Backend], shared: Shared
-) -> None:
+def test_removed_backend_shows_as_leaving_and_can_be_aborted(backends: list[Backend], shared: Shared) -> None:
     one = shared(config_of(backends))
     path = "/v1/upstreams/app"
     with ThreadPoolExecutor() as pool:
@@ -71,9 +69,7 @@ def test_now_aborts_in_flight_requests(backends: list[Backend], shared: Shared) 
         assert 503 in statuses, "told, not left hanging"
 
 
-def test_force_overrides_state_and_health_check_locally(
-    backends: list[Backend], shared: Shared
-) -> None:
+def test_force_overrides_state_and_health_check_locally(backends: list[Backend], shared: Shared) -> None:
     check = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 1 }\n'
     check += 'panic_threshold = "0%"'
     one = shared(config_of(backends, check))

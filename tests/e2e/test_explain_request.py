@@ -64,9 +64,7 @@ def test_failed_requests_are_remembered_without_an_access_log(shared: Shared) ->
     assert "no record of request 1-2" in unknown.err
 
 
-def test_top_client_is_listed_and_temporarily_blocked(
-    shared: Shared, backends: list[Backend]
-) -> None:
+def test_top_client_is_listed_and_temporarily_blocked(shared: Shared, backends: list[Backend]) -> None:
     one = shared(config_of(backends))
     for _ in range(5):
         assert one.ask().status == 200

@@ -119,9 +119,7 @@ def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make)
     late.answer = lambda handler: bool(  # type: ignore[method-assign]
         handler.rfile.readline() and late.hold.wait(PATIENCE)
     )
-    one = daemon(
-        config_with_slow(backends, late.address, 'response_header = "400ms"'), workers=1
-    ).start()
+    one = daemon(config_with_slow(backends, late.address, 'response_header = "400ms"'), workers=1).start()
     with under_load(one.port) as load:
         for number in range(1, 4):
             began = time.monotonic()
@@ -136,9 +134,7 @@ def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make)
     until(lambda: connections(one, late.address) == {0.0}, "nothing is left of it")
 
 
-def test_trickled_response_headers_time_out(
-    raw: MakeRaw, backends: list[Backend], shared: Shared
-) -> None:
+def test_trickled_response_headers_time_out(raw: MakeRaw, backends: list[Backend], shared: Shared) -> None:
     """Fault 7: the timeout covers the whole header section."""
 
     def trickle(sock: socket.socket) -> None:
@@ -168,9 +164,7 @@ def test_trickled_response_body_times_out_only_when_it_stalls(
             slow.pause(silence)
 
     slow = raw(trickle)
-    one = shared(
-        config_with_slow(backends, slow.address, 'response_header = "5s", stall = "700ms"')
-    )
+    one = shared(config_with_slow(backends, slow.address, 'response_header = "5s", stall = "700ms"'))
     began = time.monotonic()
     assert one.ask(SLOW).text == "a long story"
     assert time.monotonic() - began > 1.4, "twice the time that it may be silent"
@@ -201,9 +195,7 @@ def test_hanging_or_wrong_check_responses_mark_the_backend_down(
     bad: dict[str, Raw] = {words: answering(reply) for reply, words in REPLIES.items()}
     good = backends[0]
     good.name = "well"
-    addresses = ", ".join(
-        f'"{each}"' for each in (*(b.address for b in bad.values()), good.address)
-    )
+    addresses = ", ".join(f'"{each}"' for each in (*(b.address for b in bad.values()), good.address))
     check = (
         'panic_threshold = "0%"\nhealth = { path = "/healthz", expect = "200", body = "well", '
         'interval = "100ms", timeout = "300ms", fall = 2, rise = 1 }\n'

@@ -84,9 +84,7 @@ def flooded(one: Daemon, *words: str) -> Iterator[list[subprocess.Popen[str]]]:
 
 
 @pytest.mark.parametrize("kind", ["-new", "-reuse"])
-def test_handshake_flood_does_not_starve_connected_clients(
-    secure: str, daemon: Make, kind: str
-) -> None:
+def test_handshake_flood_does_not_starve_connected_clients(secure: str, daemon: Make, kind: str) -> None:
     """Fault 27: connected clients are served during the flood, and new ones after it."""
     one = daemon(secure).start()
     alone = median_of(one, ASKED)
@@ -449,9 +447,7 @@ def test_admin_api_times_out_slow_requests(field: Field) -> None:
     head = f"PUT {BACKEND} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
     with ExitStack() as stack:
         slow = [
-            stack.enter_context(
-                knock(field.one.admin_port, head.encode() + b"Content-Length: 9\r\n\r\n{")
-            )
+            stack.enter_context(knock(field.one.admin_port, head.encode() + b"Content-Length: 9\r\n\r\n{"))
             for _ in range(CROWD)
         ]
         for sock in slow:

@@ -30,10 +30,7 @@ SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
 CLOCK = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace")]
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +42,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> It
         for each in made:
             each.data_dir.mkdir(mode=0o700)
             size = f"size={DISK_MIB}m,mode=700"
-            subprocess.run(
-                ["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(each.data_dir)], check=True
-            )
+            subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(each.data_dir)], check=True)
             stack.callback(subprocess.run, ["umount", "-l", str(each.data_dir)], check=True)
             if clock is not None:
                 set_clock(each, 0)
@@ -140,9 +135,7 @@ def fill(instance: Instance) -> Path:
 
 def write_much(instance: Instance) -> int:
     """Write half a megabyte of incompressible data, and return the status."""
-    edits = {
-        key: {"labels": {f"label-{n}": os.urandom(125).hex() for n in range(32)}} for key in BULKY
-    }
+    edits = {key: {"labels": {f"label-{n}": os.urandom(125).hex() for n in range(32)}} for key in BULKY}
     path = "/v1/upstreams/app"
     return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
 
@@ -266,9 +259,7 @@ def test_removing_the_cluster_section_takes_effect_at_restart(three: Cluster) ->
     victim.write(whole)
     victim.start()
     three.wait_formed()
-    three.wait_on_all(
-        lambda each: each.backends()[UNUSED]["weight"] == 7, "it knows what it missed"
-    )
+    three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 7, "it knows what it missed")
 
 
 # --- Versions -------------------------------------------------------------------------------------
@@ -295,10 +286,7 @@ def test_mixed_builds_work_unless_their_protocols_are_incompatible(
     assert SPOKEN in text
     handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))
     other.start()
-    until(
-        lambda: "supports peer protocol 2" in other.log(),
-        lambda: f"the refusal is logged\n{three.log()}",
-    )
+    until(lambda: "supports peer protocol 2" in other.log(), lambda: f"the refusal is logged\n{three.log()}")
     with in_use(three):
         assert write(three["a"], weight=7) == 200
         assert other.put(UNUSED, state="disabled", weight=8).status == 503

@@ -232,9 +232,7 @@ def starved(one: Daemon, rest: float = 0.36, work: float = 0.04) -> Iterator[Non
         one.send_all(signal.SIGCONT)
 
 
-def test_cpu_starvation_does_not_mark_backends_unhealthy(
-    backends: list[Backend], daemon: Make
-) -> None:
+def test_cpu_starvation_does_not_mark_backends_unhealthy(backends: list[Backend], daemon: Make) -> None:
     """Fault 44: the daemon does not attribute its own delays to its backends."""
     check = 'health = { path = "/healthz", interval = "200ms", timeout = "250ms", fall = 2 }\n'
     one = daemon(config_of(backends, check), workers=1).start()
@@ -272,9 +270,7 @@ def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
     """Fault 19, with 2,000 clients: backpressure keeps unread data out of memory."""
     server = nginx(tmp_path / "nginx", "a")
     config = tmp_path / "nginx/nginx.conf"
-    config.write_text(
-        config.read_text().replace("worker_connections 2048", "worker_connections 8192")
-    )
+    config.write_text(config.read_text().replace("worker_connections 2048", "worker_connections 8192"))
     with open(tmp_path / "nginx/files/big", "wb") as big:
         big.truncate(BODY)
     with serving(server), ExitStack() as stack:
@@ -323,9 +319,7 @@ def test_thousands_of_connections_in_time_wait(tmp_path: Path) -> None:
 
 def with_ends_waiting(directory: Path) -> None:
     backend = Backend("a")
-    one = Daemon(
-        directory, config_of([backend]).replace("[upstream", CLOSES + "[upstream"), workers=1
-    )
+    one = Daemon(directory, config_of([backend]).replace("[upstream", CLOSES + "[upstream"), workers=1)
     try:
         one.start()
         assert one.ask("/own").status == 204

@@ -21,16 +21,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import (
-    PATIENCE,
-    Backend,
-    Daemon,
-    HttpResponse,
-    child_pids,
-    is_alive,
-    under_load,
-    until,
-)
+from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, child_pids, is_alive, under_load, until
 from e2e.programs import lb, pressed
 
 RELOADS = int(os.environ.get("RELOADS", "16"))
@@ -196,9 +187,7 @@ class Stamp(Plugin[None]):
 """
 
 
-def test_many_reloads_cost_no_request_and_leave_nothing_behind(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, backends: list[Backend]) -> None:
     to_app = 'upstream = "app"\nplugins = "stamp"\n[plugins]\ndirs = "plugins"\n'
     one = daemon(config_of(backends, listener=to_app), node='drain_timeout = "1s"')
     plugin = one.directory / "plugins" / "stamp.py"
@@ -239,9 +228,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
     assert [one.supervisor, one.controller(), *one.workers()] == processes
 
     def settled() -> bool:
-        return all(
-            descriptors(pid) <= was + 8 for pid, (was, _) in zip(processes, before, strict=True)
-        )
+        return all(descriptors(pid) <= was + 8 for pid, (was, _) in zip(processes, before, strict=True))
 
     until(settled, lambda: str([*before, *map(descriptors, processes)]))
     for pid, (_, was) in zip(processes, before, strict=True):
@@ -309,9 +296,7 @@ def test_config_that_cannot_be_applied_changes_nothing(
     assert one.ask("/x").status == 200
     assert one.admin("/v1/status").json()["config"]["generation"] == generation
     until(
-        lambda: all(
-            descriptors(pid) <= was + 6 for pid, was in zip(processes, before, strict=True)
-        ),
+        lambda: all(descriptors(pid) <= was + 6 for pid, was in zip(processes, before, strict=True)),
         "what was opened for it is closed",
     )
     one.write(good)
@@ -327,9 +312,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     directory = tmp_path / "small"
     directory.mkdir()
     done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(directory)],
-        capture_output=True,
-        check=False,
+        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(directory)], capture_output=True, check=False
     )
     if done.returncode:
         pytest.skip("no file system can be mounted here")
@@ -341,9 +324,7 @@ def dropped(daemon: Daemon) -> float:
     return metric(daemon, "lb_access_log_dropped_total")
 
 
-def test_full_disk_drops_log_lines_but_no_requests(
-    daemon: Make, plain: str, small_disk: Path
-) -> None:
+def test_full_disk_drops_log_lines_but_no_requests(daemon: Make, plain: str, small_disk: Path) -> None:
     access, own = small_disk / "access.log", small_disk / "lb.log"
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'
     one = daemon(logs + plain).start()
@@ -421,9 +402,7 @@ def test_logs_are_rotated_under_load(daemon: Make, plain: str, tmp_path: Path) -
     assert load.failures == []
     one.send(signal.SIGTERM)
     assert one.wait() == 0
-    lines = sum(
-        path.read_bytes().count(b'"path":"/"') for path in [*kept, access] if "access" in path.name
-    )
+    lines = sum(path.read_bytes().count(b'"path":"/"') for path in [*kept, access] if "access" in path.name)
     assert lines == load.done  # Every line is in one of the files.
     held = [pid for pid in child_pids(os.getpid()) if pid == one.supervisor and is_alive(pid)]
     assert not held

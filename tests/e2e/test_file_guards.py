@@ -171,8 +171,5 @@ def test_a_rolled_out_page_cannot_be_swapped_for_a_private_file(daemon: Make) ->
         until(lambda: one.ask().text == "back soon", "the page")
         (directory / "next").symlink_to("key")
         (directory / "next").rename(directory / "page")
-        until(
-            lambda: "maintenance: reload failed, still using the previous page" in one.log(),
-            one.log,
-        )
+        until(lambda: "maintenance: reload failed, still using the previous page" in one.log(), one.log)
         assert one.ask().text == "back soon"

@@ -86,8 +86,7 @@ def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[B
         config_with(
             backends[0].address,
             {
-                "/shop": f'{{ use = "maintenance", flag_file = "{switch}",'
-                ' exempt_paths = "/shop/ok" }',
+                "/shop": f'{{ use = "maintenance", flag_file = "{switch}", exempt_paths = "/shop/ok" }}',
                 "/inside": '{ use = "ip_filter", deny = "127.0.0.0/8", status = 404 }',
                 "/slow": '{ use = "fault", delay_share = "100%", delay = "300ms", abort = "100%" }',
                 "/asked": '{ use = "fault", header = "x-fault" }',

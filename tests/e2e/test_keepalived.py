@@ -50,9 +50,7 @@ def running(place: Place, log: Path, *command: str) -> Iterator[subprocess.Popen
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}
     with log.open("ab") as out:
         process = place.within(
-            lambda: subprocess.Popen(
-                command, stdout=out, stderr=out, env=environ, start_new_session=True
-            )
+            lambda: subprocess.Popen(command, stdout=out, stderr=out, env=environ, start_new_session=True)
         )
     try:
         yield process

@@ -39,9 +39,7 @@ class Model(BaseHTTPRequestHandler):
             self.wfile.write(data)
             return
         by_line = "/api/" in path
-        self._head(
-            "application/x-ndjson" if by_line else "text/event-stream", "Transfer-Encoding: chunked"
-        )
+        self._head("application/x-ndjson" if by_line else "text/event-stream", "Transfer-Encoding: chunked")
         for number, event in enumerate(events(path)):
             if number == 1:
                 self.over.wait(self.thinks_s)

@@ -60,9 +60,7 @@ def answers(port: int) -> dict[str, object]:
     }
 
 
-def test_three_proxies_behave_the_same(
-    daemon: Make, servers: dict[str, Backend], tmp_path: Path
-) -> None:
+def test_three_proxies_behave_the_same(daemon: Make, servers: dict[str, Backend], tmp_path: Path) -> None:
     nginx_port, haproxy_port = free_ports(2)
     nginx, haproxy = tmp_path / "nginx.conf", tmp_path / "haproxy.cfg"
     [site] = configs_for("nginx", servers)

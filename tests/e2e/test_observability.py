@@ -22,9 +22,7 @@ def samples(one: Daemon) -> dict[tuple[str, ...], float]:
     }
 
 
-def test_metrics_show_loop_lag_open_connections_and_checks(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_metrics_show_loop_lag_open_connections_and_checks(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
     one.ask()
     backends[1].healthy = False
@@ -45,9 +43,7 @@ def test_metrics_show_loop_lag_open_connections_and_checks(
     assert 0 <= seen["lb_health_check_seconds", backends[0].address, "app"] < 5
 
 
-def test_one_log_line_is_written_for_each_attempt_to_reload(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_one_log_line_is_written_for_each_attempt_to_reload(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
 
     one.write(config_of(backends[:1], "wieght = 1\npanick = 2"))

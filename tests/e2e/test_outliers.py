@@ -14,9 +14,7 @@ BUSY = "503 Service Unavailable"
 
 
 def rule(eject: str) -> str:
-    return (
-        f'panic_threshold = "0%"\noutlier = {{ errors = 3, within = "10s", eject = "{eject}" }}\n'
-    )
+    return f'panic_threshold = "0%"\noutlier = {{ errors = 3, within = "10s", eject = "{eject}" }}\n'
 
 
 def ejected(daemon: Daemon, address: str) -> bool:
@@ -83,9 +81,7 @@ def test_last_backend_is_not_ejected(backends: list[Backend], shared: Shared) ->
     assert until(lambda: "it is the last healthy backend" in one.log(), "a word about it")
 
 
-def test_application_errors_do_not_count_towards_ejection(
-    backends: list[Backend], shared: Shared
-) -> None:
+def test_application_errors_do_not_count_towards_ejection(backends: list[Backend], shared: Shared) -> None:
     one = shared(config_of(backends, rule("1h")))
     for status in ("500 Oh", "501 No", "404 Not Found"):
         backends[0].status = status

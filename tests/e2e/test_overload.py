@@ -64,10 +64,7 @@ def test_worker_recovers_from_descriptor_exhaustion(backends: list[Backend], dae
         crowd.append(stack.enter_context(connect(one)))
         until(lambda: "out of file descriptors" in one.log(), "a word of it")
         assert "raise LimitNOFILE" in one.log()
-        until(
-            lambda: "NEW CONNECTIONS ARE WAITING" in lb(one, "status").out,
-            "the first look shows it",
-        )
+        until(lambda: "NEW CONNECTIONS ARE WAITING" in lb(one, "status").out, "the first look shows it")
         assert all(served(sock) for sock in inside)
         before = cpu_seconds(worker)
         assert all(served(sock) for sock in inside)

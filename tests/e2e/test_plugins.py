@@ -102,10 +102,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     assert "plugin tea: ok" in said.out, said
     made.start()
 
-    assert (made.ask("/shop/coffee").status, made.ask("/shop/coffee").text) == (
-        418,
-        "I am a teapot.\n",
-    )
+    assert (made.ask("/shop/coffee").status, made.ask("/shop/coffee").text) == (418, "I am a teapot.\n")
     assert made.ask("/shop/tea").text == "a"
     assert made.ask("/loud/x").text in ("a", "A")
     tea = made.directory / "plugins" / "tea.py"
@@ -181,9 +178,7 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
 
 
 @pytest.mark.long
-def test_worker_blocked_or_terminated_by_a_plugin_is_replaced(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_worker_blocked_or_terminated_by_a_plugin_is_replaced(daemon: Make, backends: list[Backend]) -> None:
     made = daemon(with_trouble(backends))
     write_plugin(made, "trouble", TROUBLE)
     made.start()

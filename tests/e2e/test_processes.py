@@ -91,9 +91,7 @@ def test_killed_workers_lose_only_in_flight_requests(daemon: Make, plain: str) -
     assert len(load.failures) <= 16, load.failures
 
 
-def test_a_worker_killed_while_the_controller_is_down_serves_again(
-    daemon: Make, plain: str
-) -> None:
+def test_a_worker_killed_while_the_controller_is_down_serves_again(daemon: Make, plain: str) -> None:
     one = daemon(plain, workers=1).start()
     controller, [worker] = one.controller(), one.workers()
     os.kill(controller, signal.SIGSTOP)
@@ -239,16 +237,11 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
 
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
-def test_a_second_signal_stops_now(
-    daemon: Make, backends: list[Backend], second: signal.Signals
-) -> None:
+def test_a_second_signal_stops_now(daemon: Make, backends: list[Backend], second: signal.Signals) -> None:
     one = daemon(config_of(backends), node='shutdown_delay = "0s"\ndrain_timeout = "5m"').start()
     with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
         client.sendall(b"GET /hold HTTP/1.1\r\nHost: x\r\n\r\n")
-        until(
-            lambda: any(backend.holding.is_set() for backend in backends),
-            "the request is in flight",
-        )
+        until(lambda: any(backend.holding.is_set() for backend in backends), "the request is in flight")
         one.send(signal.SIGTERM)
         until(lambda: refuses(one.port), "no more clients are accepted")
         one.send(second)
@@ -317,9 +310,7 @@ def test_hup_reloads_listeners_included(daemon: Make, backends: list[Backend]) -
     assert answers(one, 20) == {"a", "b"}
 
 
-def test_a_reload_onto_a_port_in_use_changes_nothing(
-    shared: Shared, backends: list[Backend]
-) -> None:
+def test_a_reload_onto_a_port_in_use_changes_nothing(shared: Shared, backends: list[Backend]) -> None:
     one = shared(config_of(backends))
     generation = one.admin("/v1/status").json()["config"]["generation"]
     more = f'[listener.more]\naddress = "{backends[0].address}"\nupstream = "app"\n'

@@ -20,9 +20,7 @@ HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="there is no prometheus here")
-def test_alert_fires_when_backends_are_down(
-    tmp_path: Path, daemon: Make, backends: list[Backend]
-) -> None:
+def test_alert_fires_when_backends_are_down(tmp_path: Path, daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
     [port] = free_ports(1)
     rules = tmp_path / "alerts.yml"

@@ -28,9 +28,7 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     daemon: Make, backends: list[Backend], tmp_path: Path, version: Path
 ) -> None:
     program = unpacked(version, tmp_path / "left") / "program"
-    one = daemon(
-        config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)}
-    )
+    one = daemon(config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)})
     one.start()
     before = one.admin("/v1/status").json()["version"]
     assert before == version.name.removesuffix(".tar.xz")
@@ -39,9 +37,7 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
         for source in (ROOT / "lb", tmp_path / "then"):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
-            until(
-                lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left"
-            )
+            until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
             one.wait_upgraded()
             load.wait_for_more(50)
     assert load.failures == []

@@ -110,13 +110,8 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     assert answer.json()["code"] == "config-invalid"
     assert 'unknown key "wieght" in a route' in answer.json()["text"]
     one.send(signal.SIGHUP)
-    until(
-        lambda: one.log().count("reload failed, config unchanged") == 3,
-        "the failed reload is logged",
-    )
-    failure_lines = [
-        line for line in one.log().splitlines() if "reload failed, config unchanged" in line
-    ]
+    until(lambda: one.log().count("reload failed, config unchanged") == 3, "the failed reload is logged")
+    failure_lines = [line for line in one.log().splitlines() if "reload failed, config unchanged" in line]
     assert all('unknown key "backend" in an upstream' in line for line in failure_lines)
     config = one.admin("/v1/status").json()["config"]
     assert config["generation"] == 1
@@ -221,9 +216,7 @@ def test_undone_watched_file_is_not_reapplied(daemon: Make, backends: list[Backe
 
 
 @pytest.mark.long
-def test_a_watched_file_goes_live_once_its_port_is_free(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_a_watched_file_goes_live_once_its_port_is_free(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("", node="watch = true")
     kept_on = upstream(backends) + listener(one.port)
     one.write(kept_on)
@@ -236,9 +229,7 @@ def test_a_watched_file_goes_live_once_its_port_is_free(
     assert ask(port).status == 200
 
 
-def test_a_file_that_is_not_watched_shows_as_changed(
-    shared: Shared, backends: list[Backend]
-) -> None:
+def test_a_file_that_is_not_watched_shows_as_changed(shared: Shared, backends: list[Backend]) -> None:
     one = shared(config_of(backends[:1]))
     one.write(config_of(backends))
     until(lambda: one.admin("/v1/status").json()["config"]["on_disk"] == "changed", "it shows")
@@ -252,9 +243,7 @@ def test_a_file_that_is_not_watched_shows_as_changed(
 
 
 @pytest.mark.long
-def test_unchanged_listener_never_refuses_while_others_change(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_unchanged_listener_never_refuses_while_others_change(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("")
     (other,) = free_ports(1)
     one.write(upstream(backends) + listener(one.port))
@@ -302,8 +291,7 @@ def test_the_queue_of_a_removed_listener_is_accepted_to_its_end(
             os.kill(pid, signal.SIGSTOP)
             stack.callback(os.kill, pid, signal.SIGCONT)
         waiting = [
-            stack.enter_context(socket.create_connection(("127.0.0.1", other), PATIENCE))
-            for _ in range(60)
+            stack.enter_context(socket.create_connection(("127.0.0.1", other), PATIENCE)) for _ in range(60)
         ]
         for sock in waiting:
             sock.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
@@ -327,9 +315,7 @@ def read_to_end(sock: socket.socket) -> bytes:
 
 
 @pytest.mark.long
-def test_clients_of_a_closing_listener_are_served_or_refused(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_clients_of_a_closing_listener_are_served_or_refused(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("")
     (other,) = free_ports(1)
     kept_on = upstream(backends) + listener(one.port)
@@ -404,10 +390,7 @@ def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
         assert {one.ask().text for _ in range(10)} == {"b"}
         leaving = [{"address": backends[0].address, "in_flight": 1}]
         until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == leaving, "it is leaving")
-        assert (
-            f"being removed: {backends[0].address}, 1 requests"
-            in lb(one, "upstream", "show", "app").err
-        )
+        assert f"being removed: {backends[0].address}, 1 requests" in lb(one, "upstream", "show", "app").err
     assert [(answer.status, answer.text) for answer in answers] == [(200, "a")]
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "the backend is removed")
 

@@ -51,9 +51,7 @@ LINES = [  # Each line has at least one secret, and one has a plugin with two.
 ]
 # Mistakes that a person or a template might make.
 WRONG: dict[str, Callable[[str], str]] = {
-    "an invalid key": lambda line: (
-        line.replace("{ ", "{ zzz = 1, ") if "{ " in line else f"zz{line}"
-    ),
+    "an invalid key": lambda line: line.replace("{ ", "{ zzz = 1, ") if "{ " in line else f"zz{line}",
     "no quotes": lambda line: line.replace('"', ""),
     "a quote too few": lambda line: line[: line.rindex('"')] + line[line.rindex('"') + 1 :],
     "a number in place of text": lambda line: line.replace('= "', "= 17, = ", 1),
@@ -105,9 +103,7 @@ def answers(daemon: Daemon) -> Iterator[tuple[str, str]]:
 def shown(found: Iterable[tuple[str, str]]) -> list[str]:
     """Return each occurrence of the marker with its context."""
     return [
-        f"{where}: ...{text[max(0, text.index(MARK) - 150) :][:200]}"
-        for where, text in found
-        if MARK in text
+        f"{where}: ...{text[max(0, text.index(MARK) - 150) :][:200]}" for where, text in found if MARK in text
     ]
 
 

@@ -429,14 +429,11 @@ def over_unix(path: Path, octets: bytes) -> bytes:
 
 def test_unix_sockets_on_both_sides(shared: Shared, tmp_path: Path) -> None:
     with contextlib.closing(Backend("u", f"unix:{tmp_path}/b.sock")) as backend:
-        config = (
-            f'[listener.web]\naddress = ["unix:{tmp_path}/l.sock", "127.0.0.1:{{port}}"]\n'
-            + upstream("app", backend.address, more='health = { path = "/healthz" }')
+        config = f'[listener.web]\naddress = ["unix:{tmp_path}/l.sock", "127.0.0.1:{{port}}"]\n' + upstream(
+            "app", backend.address, more='health = { path = "/healthz" }'
         )
         one = shared(config)
-        got = over_unix(
-            tmp_path / "l.sock", b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-        )
+        got = over_unix(tmp_path / "l.sock", b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         assert got.startswith(b"HTTP/1.1 200")
         assert got.endswith(b"\r\n\r\nu")
         assert backend.asked["host"] == "x"
@@ -517,9 +514,7 @@ def test_an_unhealthy_backend_gets_nothing_and_the_status_gives_the_reason(
     until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer again")
 
 
-def test_custom_error_page_is_served_when_no_backend_responds(
-    shared: Shared, tmp_path: Path
-) -> None:
+def test_custom_error_page_is_served_when_no_backend_responds(shared: Shared, tmp_path: Path) -> None:
     """The upstream's name is hidden by default, but a custom page can include it."""
     page = tmp_path / "down.html"
     page.write_text("<h1>Back soon</h1> ({status}, {upstream})")
@@ -543,9 +538,7 @@ def test_custom_error_page_is_served_when_no_backend_responds(
 
 
 def test_explain_knows_what_plugins_answer(shared: Shared, backends: list[Backend]) -> None:
-    one = shared(
-        config_of(backends, listener='plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }]')
-    )
+    one = shared(config_of(backends, listener='plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }]'))
     url = f"http://127.0.0.1:{one.port}/"
 
     allowed = lb(one, "explain", "GET", url)

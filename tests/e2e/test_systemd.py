@@ -131,9 +131,7 @@ def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager
     assert "STOPPING" not in str(manager.hear())
 
 
-def test_hung_supervisor_sends_no_watchdog_notifications(
-    daemon: Make, plain: str, manager: Manager
-) -> None:
+def test_hung_supervisor_sends_no_watchdog_notifications(daemon: Make, plain: str, manager: Manager) -> None:
     one = service(daemon, plain, manager, WATCHDOG_USEC="200000")
     one.start()
     manager.wait_for("WATCHDOG", len(manager.hear()))
@@ -183,13 +181,8 @@ def test_inherited_sockets_are_used_and_refuse_no_connection(
         activate(one, [web, unused, file], LISTEN_FDNAMES="web:unused:file")
         assert one.ask().status == 200  # The connection waited in the accept queue.
         one.ready()
-        assert (
-            f"received a socket from the service manager: web, ('127.0.0.1', {one.port})"
-            in one.log()
-        )
-        until(
-            lambda: f"{other}) from the service manager matches no address" in one.log(), "so it is"
-        )
+        assert f"received a socket from the service manager: web, ('127.0.0.1', {one.port})" in one.log()
+        until(lambda: f"{other}) from the service manager matches no address" in one.log(), "so it is")
         with under_load(one.port, fresh=True) as load:
             assert lb(one, "upgrade").status == 0  # The new process inherits the sockets.
             one.wait_upgraded()
@@ -216,9 +209,7 @@ def test_inherited_sockets_are_used_and_refuse_no_connection(
             assert client.recv(4096).startswith(b"HTTP/1.1 200")  # The queued client is served.
 
 
-def test_a_listener_removed_and_added_on_a_given_port(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_a_listener_removed_and_added_on_a_given_port(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("")
     [other] = free_ports(1)
     rest = config_of(backends, listener='upstream = "app"')

@@ -75,9 +75,7 @@ def context() -> ssl.SSLContext:
 
 
 def connect(daemon: Daemon) -> http.client.HTTPSConnection:
-    return http.client.HTTPSConnection(
-        "127.0.0.1", daemon.port, timeout=PATIENCE, context=context()
-    )
+    return http.client.HTTPSConnection("127.0.0.1", daemon.port, timeout=PATIENCE, context=context())
 
 
 def ask(connection: http.client.HTTPSConnection) -> bytes:
@@ -137,9 +135,7 @@ def certificate(daemon: Daemon) -> dict[str, Any]:
     return found
 
 
-def test_replaced_certificate_is_loaded_under_traffic(
-    daemon: Make, secure: str, files: Files
-) -> None:
+def test_replaced_certificate_is_loaded_under_traffic(daemon: Make, secure: str, files: Files) -> None:
     one = daemon(secure).start()
     assert names(one) == {"a.example", "old.example"}
     with asking(one) as failures:
@@ -211,9 +207,7 @@ def test_start_serves_the_usable_certificates(daemon: Make, secure: str, files: 
     """One certificate has expired, one is missing, and one is valid."""
     more = Files(files.cert.parent / "more")
     more.put(CA.issue_cert("old.example", not_after=OLD))
-    pairs = ", ".join(
-        f'{{ cert = "{name}.pem", key = "{name}.key" }}' for name in ("gone", "a", "more/a")
-    )
+    pairs = ", ".join(f'{{ cert = "{name}.pem", key = "{name}.key" }}' for name in ("gone", "a", "more/a"))
     config = secure.replace('{ cert = "a.pem", key = "a.key" }', f"[{pairs}]")
     one = daemon(config)
     assert lb(one, "check").status == 3
@@ -252,9 +246,7 @@ def test_check_reports_what_is_wrong_and_where(
     assert words in found.err + found.out
 
 
-def test_a_reload_with_a_bad_certificate_changes_nothing(
-    daemon: Make, secure: str, files: Files
-) -> None:
+def test_a_reload_with_a_bad_certificate_changes_nothing(daemon: Make, secure: str, files: Files) -> None:
     one = daemon(secure).start()
     one.write(secure.replace("a.key", "missing.key"))
     refused = one.admin("/v1/config/reload", "POST")

@@ -76,9 +76,7 @@ class Terminal:
         # A pipe would stay open for as long as a background process runs.
         with tempfile.TemporaryFile("w+") as output:
             descriptor = output.fileno()
-            process = started(
-                ["sh", "-c", command], self.directory, environ, descriptor, descriptor
-            )
+            process = started(["sh", "-c", command], self.directory, environ, descriptor, descriptor)
             self._process_groups.append(process.pid)
             status = process.wait(2 * PATIENCE)
             if "&" not in command:

@@ -196,9 +196,7 @@ def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
         thread.join(PATIENCE)
 
 
-def test_unix_socket_files_survive_an_upgrade(
-    daemon: Make, backends: list[Backend], tmp_path: Path
-) -> None:
+def test_unix_socket_files_survive_an_upgrade(daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     path = tmp_path / "app.sock"
     one = daemon(config_of(backends).replace('"127.0.0.1:{port}"', f'"unix:{path}"')).start()
     one.send(signal.SIGUSR2)
@@ -229,9 +227,7 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
     daemon: Make, backends: list[Backend], package: Path, tmp_path: Path
 ) -> None:
     hold = tmp_path / "hold"
-    wait = (
-        f"    import os, time\n    while os.path.exists({str(hold)!r}):\n        time.sleep(0.01)\n"
-    )
+    wait = f"    import os, time\n    while os.path.exists({str(hold)!r}):\n        time.sleep(0.01)\n"
     start = '    daemon_log.start("controller")\n'
     change(package, "control/__main__.py", old=start, new=wait + start)
     one = daemon(config_of(backends), environ=of(package)).start()
@@ -289,9 +285,7 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three.wait_for_agreement()
 
 
-def test_reloads_and_drains_continue_during_an_upgrade(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_reloads_and_drains_continue_during_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.send(signal.SIGUSR2)
     until(lambda: "taking over" in one.log(), "the request is in flight")
@@ -379,10 +373,7 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
     one = daemon(plain, environ=of(package)).start()
     workers = one.workers()
     change(
-        package,
-        "control/supervisor_client.py",
-        old='self._post.send("up", in_doubt=in_doubt)',
-        new="return",
+        package, "control/supervisor_client.py", old='self._post.send("up", in_doubt=in_doubt)', new="return"
     )
     with under_load(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
@@ -406,10 +397,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     change(package, "model.py")
     first = one.workers()[0]
     os.kill(first, signal.SIGKILL)
-    until(
-        lambda: "switch to the new build with `lb upgrade`" in one.log(),
-        "it is reported",
-    )
+    until(lambda: "switch to the new build with `lb upgrade`" in one.log(), "it is reported")
     until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
     os.kill(one.controller(), signal.SIGKILL)
     until(lambda: "the controller is build" in one.log(), "so is the controller")
@@ -424,9 +412,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     assert len(one.workers()) == 2
 
 
-def test_upgrade_is_automatic_when_no_worker_would_be_left(
-    daemon: Make, plain: str, package: Path
-) -> None:
+def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: str, package: Path) -> None:
     one = daemon(plain, environ=of(package)).start()
     build = status(one)["build"]
     change(package, "model.py")
@@ -511,9 +497,7 @@ def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_pat
         until(lambda: not Path(f"/proc/{now}").exists(), "the second one's end")
         assert process.poll() is None
         now = look()["pid"]
-        directory = re.findall(
-            rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes()
-        )
+        directory = re.findall(rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes())
         assert Path(directory[0].decode()).exists()
         process.send_signal(signal.SIGTERM)  # The parent knows only the original PID.
         assert process.wait(2 * PATIENCE) == 0

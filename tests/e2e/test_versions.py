@@ -27,9 +27,7 @@ def read(path: Path) -> object:
     return __import__("json").loads(path.read_text())
 
 
-def test_old_data_directory_and_config_are_loaded(
-    daemon: Make, tmp_path: Path, version: Path
-) -> None:
+def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, version: Path) -> None:
     left = unpacked(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a")
     shutil.move(left / "data", one.data_dir)

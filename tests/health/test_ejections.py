@@ -36,9 +36,7 @@ class Instance:
         self.now = 1000.0
         self.changes = 0
         self.sources = SnapshotInputs(CONFIG, Registry(id="0" * 32))
-        self.outliers = OutlierEjector(
-            lambda: self.sources, self.changed, lambda: self.now, random.Random(7)
-        )
+        self.outliers = OutlierEjector(lambda: self.sources, self.changed, lambda: self.now, random.Random(7))
 
     def changed(self) -> None:
         self.changes += 1
@@ -58,9 +56,7 @@ def instance() -> Instance:
     return Instance()
 
 
-def test_outlier_is_ejected_up_to_the_cap(
-    instance: Instance, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_outlier_is_ejected_up_to_the_cap(instance: Instance, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     instance.outliers.on_outlier(1, "app", ONE, "connect")
     for _ in range(5):
@@ -171,15 +167,11 @@ def test_ejection_survives_a_dns_response_that_omits_the_endpoint(instance: Inst
 
 
 @pytest.mark.parametrize("off", [{"errors": 0}, {"ejected_max": "0%"}])
-def test_disabling_ejection_restores_all_backends(
-    instance: Instance, off: dict[str, int | str]
-) -> None:
+def test_disabling_ejection_restores_all_backends(instance: Instance, off: dict[str, int | str]) -> None:
     """Regression: they stayed ejected until a trial succeeded."""
     instance.outliers.on_outlier(1, "app", ONE, "status")
     instance.sources = replace(instance.sources, config=config_of(ONE, TWO, THREE, **off))
     instance.outliers.on_backends_change()
     assert instance.out == []
-    instance.outliers.on_outlier(
-        1, "app", ONE, "status"
-    )  # The result of a trial that was in progress.
+    instance.outliers.on_outlier(1, "app", ONE, "status")  # The result of a trial that was in progress.
     assert instance.out == []

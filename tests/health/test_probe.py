@@ -48,9 +48,7 @@ class Backend:
             writer.close()
 
     @asynccontextmanager
-    async def listening(
-        self, path: str = "", tls: ssl.SSLContext | None = None
-    ) -> AsyncIterator[Backend]:
+    async def listening(self, path: str = "", tls: ssl.SSLContext | None = None) -> AsyncIterator[Backend]:
         if path:
             server = await asyncio.start_unix_server(self.serve, path)
             self.address = f"unix:{path}"
@@ -84,18 +82,13 @@ async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
                 one = stack.enter_context(socket.socket())
                 one.setblocking(False)
                 one.connect_ex(where)
-            addresses = {
-                busy.address: "no response within",
-                f"127.0.0.1:{where[1]}": "no connection",
-            }
+            addresses = {busy.address: "no response within", f"127.0.0.1:{where[1]}": "no connection"}
             client, news = ProbeClient(), asyncio.Event()
             prober = Prober(client.probe, news.set, lambda: 0.0, random.Random(7))
             check = check_of(timeout="200ms", fall=1)
             prober.update([ProbeTarget("app", each, "a", check) for each in addresses])
             for address, reason in addresses.items():
-                while (
-                    known := prober.check_status("app", address)
-                ) is None or known.last_check is None:
+                while (known := prober.check_status("app", address)) is None or known.last_check is None:
                     news.clear()
                     await asyncio.wait_for(news.wait(), 30)
                 assert known.last_check["reason"].startswith(reason)
@@ -114,9 +107,7 @@ async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> No
         os.close(free)
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
         try:
-            lacking = await client.probe(
-                ProbeTarget("app", backend.address, "a", check_of(type=kind))
-            )
+            lacking = await client.probe(ProbeTarget("app", backend.address, "a", check_of(type=kind)))
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
             await client.close()
@@ -143,39 +134,17 @@ async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> 
         (reply(503), {}, False, "status 503, expected 200-399"),
         (reply(503), {"expect": "200,503"}, True, "status 503"),
         (reply(200, b"all is well"), {"body": "is well"}, True, "status 200"),
-        (
-            reply(200, b"ill"),
-            {"body": "well"},
-            False,
-            "status 200, but the body does not contain 'well'",
-        ),
+        (reply(200, b"ill"), {"body": "well"}, False, "status 200, but the body does not contain 'well'"),
         (reply(200, b"x" * 70_000 + b"well"), {"body": "well"}, False, "the body does not contain"),
         (b"SSH-2.0-OpenSSH_9.2\r\n", {}, False, "invalid response"),
         (b"\x15\x03\x01\x00\x02\x02\x46\r\n\r\n", {}, False, "prefix its address with https://"),
-        (
-            reply(400),
-            {},
-            False,
-            "; the Host header was app.example:80: if the backend expects another, set",
-        ),
+        (reply(400), {}, False, "; the Host header was app.example:80: if the backend expects another, set"),
         (reply(400), {"host": "a"}, False, "status 400, expected 200-399"),
-        (
-            reply(400, PLAIN),
-            {},
-            False,
-            "the backend requires TLS: prefix its address with https://",
-        ),
-        (
-            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe",
-            {"body": "well"},
-            False,
-            "invalid response",
-        ),
+        (reply(400, PLAIN), {}, False, "the backend requires TLS: prefix its address with https://"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe", {"body": "well"}, False, "invalid response"),
     ],
 )
-async def test_response_is_classified(
-    answer: bytes, fields: dict[str, Any], ok: bool, reason: str
-) -> None:
+async def test_response_is_classified(answer: bytes, fields: dict[str, Any], ok: bool, reason: str) -> None:
     async with Backend(answer).listening() as backend:
         found = await ask(backend, **fields)
         assert (found.ok, reason in found.reason) == (ok, True), found
@@ -257,9 +226,7 @@ async def test_misdirected_request_reports_the_host_used(host: str, name: str, h
     async with Backend(reply(421)).listening(tls=context) as backend:
         asker = ProbeClient()
         found = await asker.probe(
-            ProbeTarget(
-                "app", f"https://{backend.address}", host, check_of(), unverified_context, name
-            )
+            ProbeTarget("app", f"https://{backend.address}", host, check_of(), unverified_context, name)
         )
         await asker.close()
         assert hint in found.reason

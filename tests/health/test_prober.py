@@ -162,10 +162,7 @@ async def test_many_healthy_transitions_are_logged_as_a_count(
         await scene.until(lambda: scene.prober.count_pending() == 0)
         scene.prober._log_suppressed()  # The prober calls this itself when the interval ends.
 
-    assert (
-        sum("is healthy: status 200" in each for each in caplog.messages)
-        == probers.RECOVERY_LOGS_MAX
-    )
+    assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.RECOVERY_LOGS_MAX
     assert f"{200 - probers.RECOVERY_LOGS_MAX} more backends are healthy" in caplog.messages
     assert f"app/{ill.address} is unhealthy: connection refused" in caplog.messages
 
@@ -205,9 +202,7 @@ async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptu
     await prober.close()
     assert known is not None
     assert (known.health, known.passed, known.failed) == (Health.HEALTHY, 1, 0)
-    assert (
-        sum("cannot run health checks from this instance" in each for each in caplog.messages) == 1
-    )
+    assert sum("cannot run health checks from this instance" in each for each in caplog.messages) == 1
 
 
 async def test_unchanged_status_sends_no_notification() -> None:
@@ -231,9 +226,7 @@ async def test_one_probe_at_a_time_per_address_across_upstreams() -> None:
             subjects = [subject(upstream=name, path=f"/{turn}") for name in ("a", "b", "c")]
             scene.prober.update(subjects)
             await scene.until(
-                lambda: all(
-                    scene.state(upstream=name) is Health.HEALTHY for name in ("a", "b", "c")
-                )
+                lambda: all(scene.state(upstream=name) is Health.HEALTHY for name in ("a", "b", "c"))
             )
         assert scene.script.most == 1
 
@@ -260,15 +253,11 @@ async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPat
     async with scene_of() as scene:
         addresses = [f"10.0.0.{index}:80" for index in range(20)]
         scene.prober.update([subject(address) for address in addresses])
-        await scene.until(
-            lambda: all(scene.state(address) is Health.HEALTHY for address in addresses)
-        )
+        await scene.until(lambda: all(scene.state(address) is Health.HEALTHY for address in addresses))
         assert scene.script.most_of_all <= 3
 
 
-async def test_bug_is_reported_and_probing_continues(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_bug_is_reported_and_probing_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probers, "CRASH_RESTART_S", 0.01)
     reported: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
@@ -284,9 +273,7 @@ async def test_bug_is_reported_and_probing_continues(
     assert isinstance(reported[0]["exception"].__cause__, KeyError)
 
 
-async def test_check_that_starts_redirecting_is_logged_once(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_check_that_starts_redirecting_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     ways = iter(["status 200", "status 302, to /login", "status 302, to /login/7"])
     over = asyncio.Event()
 
@@ -301,9 +288,7 @@ async def test_check_that_starts_redirecting_is_logged_once(
     prober.update([subject()])
     await over.wait()
     await prober.close()
-    [said] = [
-        each.getMessage() for each in caplog.records if "the response changed" in each.message
-    ]
+    [said] = [each.getMessage() for each in caplog.records if "the response changed" in each.message]
     assert "app/10.0.0.1:80 still passes its health check" in said
     assert "status 302, to /login;" in said
 
@@ -508,9 +493,7 @@ def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     written = UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})
 
     after = subjects.collect(sources(config, Registry("r", 2, {"two": written}), resolved))
-    renewed = subjects.collect(
-        sources(config, Registry("r", 2, {"two": written}), resolved, renewed=True)
-    )
+    renewed = subjects.collect(sources(config, Registry("r", 2, {"two": written}), resolved, renewed=True))
 
     assert [each.address for each in after] == ["10.0.0.1:80", "10.0.0.9:80"]
     assert after[0] is before[0]
@@ -526,11 +509,7 @@ def test_two_names_of_one_address_are_checked_separately() -> None:
                     "health": {"path": "/up"},
                     "backends": ["old.example:80", "new.example:80", "srv://_web._tcp.b.example"],
                 },
-                "set": {
-                    "health": {"path": "/"},
-                    "backends": ["10.0.0.1:80"],
-                    "host_header": "c.example",
-                },
+                "set": {"health": {"path": "/"}, "backends": ["10.0.0.1:80"], "host_header": "c.example"},
             }
         }
     )
@@ -553,10 +532,7 @@ def test_check_can_disable_tls_for_an_https_backend() -> None:
     context = ssl.create_default_context()
     plain = {"https": {}, "plain": {"tls": False}}
     upstreams = {
-        name: {
-            "health": {"path": "/up", "port": 8081, **said},
-            "backends": ["https://10.0.0.1:443"],
-        }
+        name: {"health": {"path": "/up", "port": 8081, **said}, "backends": ["https://10.0.0.1:443"]}
         for name, said in plain.items()
     }
     config = Config.model_validate({"upstream": upstreams})

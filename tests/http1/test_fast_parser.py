@@ -68,11 +68,7 @@ def facts(head: RequestHead) -> dict[str, object]:
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
     """Return whether every forwarded header has its name bit set, regardless of case."""
     names = [line.partition(b":")[0] for line in fields.forwarded.split(b"\r\n")[1:]]
-    return all(
-        fields.names & name_bit(name[0], len(name))
-        for each in names
-        for name in (each, each.lower())
-    )
+    return all(fields.names & name_bit(name[0], len(name)) for each in names for name in (each, each.lower()))
 
 
 def compare(data: bytes) -> bool:
@@ -110,9 +106,7 @@ def test_typical_requests_use_the_fast_path() -> None:
 
 
 def test_special_headers_are_recognized_in_any_case() -> None:
-    of_families = [
-        family + b"a" * more for family in IDENTITY_PREFIXES for more in (0, 1, 7, 30, 70)
-    ]
+    of_families = [family + b"a" * more for family in IDENTITY_PREFIXES for more in (0, 1, 7, 30, 70)]
     for name in (
         *SPECIAL_REQUEST_HEADERS,
         *SPECIAL_RESPONSE_HEADERS,
@@ -133,9 +127,7 @@ def test_bytes_after_the_headers_are_ignored() -> None:
         assert request is not None
         assert response is not None
         assert (request.raw, response.raw) == (USUAL, ANSWER)
-        again = parse_request_fast(
-            USUAL.replace(b"page=7", b"page=8") + rest, request, LINE_MAX, FIELDS_MAX
-        )
+        again = parse_request_fast(USUAL.replace(b"page=7", b"page=8") + rest, request, LINE_MAX, FIELDS_MAX)
         assert again is not None
         assert again.fields is request.fields
         assert again.raw == USUAL.replace(b"page=7", b"page=8")

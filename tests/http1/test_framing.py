@@ -56,9 +56,7 @@ def test_chunked_body_is_independent_of_splits(
 
 
 @given(st.binary(max_size=300), st.binary(max_size=50), cuts)
-def test_fixed_length_body_is_independent_of_splits(
-    body: bytes, after: bytes, at: list[int]
-) -> None:
+def test_fixed_length_body_is_independent_of_splits(body: bytes, after: bytes, at: list[int]) -> None:
     if body:
         assert read(LengthBody(len(body)), body + after, at) == (body, after)
 

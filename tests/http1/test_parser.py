@@ -26,12 +26,7 @@ from lb.http1.forwarding import (
     encode_response_head,
     response_framing,
 )
-from lb.http1.parser import (
-    parse_request_fields,
-    parse_request_head,
-    parse_response_fields,
-    validate_request,
-)
+from lb.http1.parser import parse_request_fields, parse_request_head, parse_response_fields, validate_request
 from lb.http1.start_lines import parse_request_line, parse_status_line, validate_partial_request
 from lb.http2 import translate
 from lb.net.ip import UNIX
@@ -80,9 +75,7 @@ def test_forwarded_request_is_parsed_identically_by_h11(
     block = b"\r\nHost: a.example" + b"".join(b"\r\n%b: %b" % f for f in fields) + b"\r\n"
     head = RequestHead(b"", b"GET", b"/", 1, parse_request_fields(block, 100))
 
-    out = build_request_headers(
-        head, host=b"a.example", client=direct_client("192.0.2.1"), via=b"lb-1"
-    )
+    out = build_request_headers(head, host=b"a.example", client=direct_client("192.0.2.1"), via=b"lb-1")
 
     server = h11.Connection(h11.SERVER)
     server.receive_data(b"GET /" + path.replace(b"?", b"") + b" HTTP/1.1" + out)
@@ -143,9 +136,7 @@ def test_equal_response_content_lengths_are_merged() -> None:
 
 
 def test_connection_header_cannot_remove_host_or_framing_headers() -> None:
-    block = (
-        b"\r\nHost: a\r\nConnection: host, content-length, X-A\r\nX-A: 1\r\nContent-Length: 3\r\n"
-    )
+    block = b"\r\nHost: a\r\nConnection: host, content-length, X-A\r\nX-A: 1\r\nContent-Length: 3\r\n"
 
     read = parse_request_fields(block, 100)
 
@@ -214,12 +205,7 @@ def test_header_and_cookie_values_are_extracted() -> None:
     block = b"\r\nCookie: a=1; b=2\r\nX-A:  one \r\nCOOKIE: c=3\r\nx-a: two\r\n"
 
     assert header_values(block, b"x-a") == [b"one", b"two"]
-    assert [cookie_value(block, name) for name in (b"a", b"b", b"c", b"d")] == [
-        b"1",
-        b"2",
-        b"3",
-        None,
-    ]
+    assert [cookie_value(block, name) for name in (b"a", b"b", b"c", b"d")] == [b"1", b"2", b"3", None]
 
 
 def test_absolute_targets_are_split() -> None:
@@ -250,9 +236,7 @@ def test_non_ascii_target_is_percent_encoded(target: str, read: bytes) -> None:
     validate_partial_request(data[:-2], 0)
 
 
-@pytest.mark.parametrize(
-    "target", ["http://ö/", "http://ö?", "ö", "*ö", "/ö ", "/ö\x7f", "/ö#", "/ö\t"]
-)
+@pytest.mark.parametrize("target", ["http://ö/", "http://ö?", "ö", "*ö", "/ö ", "/ö\x7f", "/ö#", "/ö\t"])
 def test_non_ascii_cannot_form_a_host_or_hide_invalid_input(target: str) -> None:
     with pytest.raises(ClientError) as raised:
         parse_request_head(f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), None, 60, 100)
@@ -318,9 +302,7 @@ def test_host_header_excludes_the_clients_ipv6_zone(host: str, read: bytes | Non
     ],
     ids=["request", "response"],
 )
-def test_copy_preserves_all_parsed_fields(
-    fields: RequestFields | ResponseFields, names: set[str]
-) -> None:
+def test_copy_preserves_all_parsed_fields(fields: RequestFields | ResponseFields, names: set[str]) -> None:
     for number, name in enumerate(sorted(names)):
         before = getattr(fields, name)
         other = {bool: True, int: 7 + number}.get(type(before), b"%d" % number)
@@ -328,6 +310,4 @@ def test_copy_preserves_all_parsed_fields(
 
     copied = fields.copy()
 
-    assert {name: getattr(copied, name) for name in names} == {
-        name: getattr(fields, name) for name in names
-    }
+    assert {name: getattr(copied, name) for name in names} == {name: getattr(fields, name) for name in names}

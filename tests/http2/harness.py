@@ -32,9 +32,7 @@ Script = Callable[[Connection, int], None]
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     """Return a raw frame."""
-    return (
-        len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
-    )
+    return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
 
 
 STAYS = (None, ConnectionState.CLIENT_OPEN)
@@ -67,9 +65,7 @@ class Client:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.h2 = H2Connection(
             H2Configuration(
-                header_encoding=None,
-                validate_outbound_headers=False,
-                normalize_outbound_headers=False,
+                header_encoding=None, validate_outbound_headers=False, normalize_outbound_headers=False
             )
         )
         # `h2` rejects all frames after a GOAWAY, although RFC 9113 6.8 allows them.
@@ -83,18 +79,14 @@ class Client:
         self.corked = False  # suppresses writes, e.g. in the middle of a frame
         self._acknowledges = acknowledges
         # Avoid the settings by which the proxy recognises `h2`; see `test_goodbyes`.
-        self.h2.local_settings = Settings(
-            client=True, initial_values={SettingCodes.HEADER_TABLE_SIZE: 4095}
-        )
+        self.h2.local_settings = Settings(client=True, initial_values={SettingCodes.HEADER_TABLE_SIZE: 4095})
         self.h2.initiate_connection()
         self.flush()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: object, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: object, trace: TracebackType | None) -> None:
         self.sock.close()
 
     def flush(self) -> None:

@@ -89,9 +89,7 @@ def test_grpc_status_determines_the_outcome(
 
 @clients
 @pytest.mark.parametrize("serves", ["calls", "pages"])
-def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(
-    client: str, serves: str
-) -> None:
+def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(client: str, serves: str) -> None:
     """gRPC servers reset any non-gRPC request; other servers reset when an application crashes."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -265,10 +263,7 @@ def test_route_timeout_counts_unless_the_request_is_incomplete(
     with (
         Origin(silent(protocol, asked)) as origin,
         Proxy(
-            [origin],
-            upstream=upstream(protocol),
-            routes=[route],
-            listener=replace(LISTENER, upstream=""),
+            [origin], upstream=upstream(protocol), routes=[route], listener=replace(LISTENER, upstream="")
         ) as proxy,
         proxy.connect() as sock,
     ):

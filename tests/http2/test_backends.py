@@ -109,9 +109,7 @@ def test_unprocessed_request_is_retried(octets: bytes) -> None:
         assert seen[-1] == 2
 
 
-@pytest.mark.parametrize(
-    ("method", "status"), [(b"GET", b"204"), (b"GET", b"304"), (b"HEAD", b"200")]
-)
+@pytest.mark.parametrize(("method", "status"), [(b"GET", b"204"), (b"GET", b"304"), (b"HEAD", b"200")])
 def test_empty_final_data_frame_is_not_a_body(method: bytes, status: bytes) -> None:
     """Hypercorn sends one. Regression: HTTP/1.1 clients got a stray empty chunk."""
 
@@ -160,11 +158,7 @@ def test_goaway_lets_active_requests_finish() -> None:
         else:
             send_ok(h2, event)
 
-    with (
-        Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         first, second = client.send(), client.send()
         assert client.wait(first).body == b"whole"
         assert client.wait(second).body == b"ok"
@@ -184,11 +178,7 @@ def test_idempotent_requests_survive_a_close_right_after_goaway() -> None:
         if number > 1 or not dict(event.headers)[b":path"].startswith(b"/slow"):
             send_ok(h2, event)
 
-    with (
-        Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         streams = [client.send(b"/slow") for _ in range(11)]
         assert {client.wait(stream).status for stream in streams} == {200}
 
@@ -338,11 +328,7 @@ def test_malformed_response_causes_502() -> None:
         h2.config.validate_outbound_headers = False
         h2.send_headers(event.stream_id, fields)
 
-    with (
-        Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         assert client.ask().status == 502
 
 
@@ -535,17 +521,11 @@ class Unwanted:
         return head
 
 
-def test_data_on_reset_streams_does_not_starve_other_streams(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_data_on_reset_streams_does_not_starve_other_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     """The discarded data uses up the whole connection window."""
     monkeypatch.setattr("lb.http2.resets.RESETS_MAX", 1000)  # Keep using one connection.
     backend = Unwanted(within=210, after=60)
-    with (
-        Origin(backend.script) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         for at_once in [*[1] * backend.within, backend.all - backend.within]:
             streams = [client.send() for _ in range(at_once)]
             while not all(client.answers[stream].status for stream in streams):

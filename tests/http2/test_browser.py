@@ -18,12 +18,9 @@ SPOKEN = "() => performance.getEntries().map(each => each.nextHopProtocol).filte
 
 def serve(connection: Connection, _: int) -> None:
     while (request := connection.request()) is not None:
-        kind, body = (
-            (b"text/html", PAGE) if request.startswith(b"GET / ") else (b"image/svg+xml", DOT)
-        )
+        kind, body = (b"text/html", PAGE) if request.startswith(b"GET / ") else (b"image/svg+xml", DOT)
         connection.send(
-            b"HTTP/1.1 200 OK\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n%b"
-            % (kind, len(body), body)
+            b"HTTP/1.1 200 OK\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n%b" % (kind, len(body), body)
         )
 
 

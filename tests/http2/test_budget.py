@@ -242,9 +242,7 @@ def test_an_incomplete_header_block_counts_as_decoded_until_it_is_discarded() ->
 def test_the_entries_of_a_clients_header_block_are_limited(excess: int, split: bool) -> None:
     engine, block = greeted(), b"\x90" * (CLIENT_ENTRIES_MAX + excess)
     if split:
-        engine.receive_data(
-            frame(HEADERS, 0, 1, block[:9]) + frame(CONTINUATION, END_HEADERS, 1, block[9:])
-        )
+        engine.receive_data(frame(HEADERS, 0, 1, block[:9]) + frame(CONTINUATION, END_HEADERS, 1, block[9:]))
     else:
         engine.receive_data(frame(HEADERS, END_HEADERS, 1, block))
     assert close_codes(engine) == [ErrorCode.COMPRESSION_ERROR] * excess

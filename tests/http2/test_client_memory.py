@@ -181,9 +181,7 @@ def test_headers_of_open_streams_are_charged_in_full_and_limited() -> None:
         streams = [client.send(b"/hang", (b"x", b"0" * 12_000)) for _ in range(30)]
         while not any(each.reset for each in client.answers.values()):
             client.read()
-        until(
-            lambda: measure(proxy, lambda c: c.engine._last_peer_id) == streams[-1], "all requests"
-        )
+        until(lambda: measure(proxy, lambda c: c.engine._last_peer_id) == streams[-1], "all requests")
         until(lambda: proxy.running * 4 * 11_000 <= budget.stalled_limit, "the excess to end")
 
 

@@ -53,9 +53,7 @@ def answer(connection: Connection, _: int) -> None:
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc")
             return
         elif path == b"/ntlm":
-            connection.send(
-                b"HTTP/1.1 401 No\r\nWWW-Authenticate: NTLM\r\nContent-Length: 0\r\n\r\n"
-            )
+            connection.send(b"HTTP/1.1 401 No\r\nWWW-Authenticate: NTLM\r\nContent-Length: 0\r\n\r\n")
         elif path == b"/echo":
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(request))
             connection.send(request)
@@ -192,11 +190,7 @@ def test_rejected_upload_is_reset_only_after_a_grace_period(client: Client) -> N
 
 def test_body_of_a_deferred_request_is_retained() -> None:
     """When memory is exhausted, a request waits until earlier responses are read or reset."""
-    with (
-        Origin(answer) as origin,
-        Proxy([origin]) as proxy,
-        connect(proxy, acknowledges=False) as client,
-    ):
+    with Origin(answer) as origin, Proxy([origin]) as proxy, connect(proxy, acknowledges=False) as client:
         proxy.server.worker.buffer_budget = -1
         before = [client.send(b"/big") for _ in range(60)]
         connection = only_connection(proxy)
@@ -213,11 +207,7 @@ def test_body_of_a_deferred_request_is_retained() -> None:
 
 def test_unread_responses_do_not_block_other_streams() -> None:
     """Examples are paused videos, and subscriptions that the client consumes slowly."""
-    with (
-        Origin(answer) as origin,
-        Proxy([origin]) as proxy,
-        connect(proxy, acknowledges=False) as client,
-    ):
+    with Origin(answer) as origin, Proxy([origin]) as proxy, connect(proxy, acknowledges=False) as client:
         client.h2.increment_flow_control_window(2**30)
         unread = [client.send(b"/big") for _ in range(90)]
         connection = only_connection(proxy)
@@ -243,11 +233,7 @@ def test_end_stream_survives_an_exhausted_window() -> None:
         ends.wait(DEADLINE_S)
         connection.send(b"0\r\n\r\n")
 
-    with (
-        Origin(script) as origin,
-        Proxy([origin]) as proxy,
-        connect(proxy, acknowledges=False) as client,
-    ):
+    with Origin(script) as origin, Proxy([origin]) as proxy, connect(proxy, acknowledges=False) as client:
         stream = client.send()
         while len(client.answers[stream].body) < 65535:
             client.read()
@@ -306,11 +292,7 @@ def test_many_buffered_responses_resume_without_recursion() -> None:
 
 def test_stream_closed_in_the_engine_first_is_tolerated() -> None:
     """Regression: querying the closed stream's window ended the connection."""
-    with (
-        Origin(answer) as origin,
-        Proxy([origin]) as proxy,
-        connect(proxy, acknowledges=False) as client,
-    ):
+    with Origin(answer) as origin, Proxy([origin]) as proxy, connect(proxy, acknowledges=False) as client:
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 40_000})
         number = client.send(b"/some")
         connection = only_connection(proxy)
@@ -422,9 +404,7 @@ def test_http1_after_negotiating_h2_is_a_protocol_error() -> None:
         last = read_all(sock)
         reasons = proxy.reading.refresh().sum_by("lb_http2_goaways_total", "reason")
 
-    assert last.endswith(
-        bytes(7) + b"invalid HTTP/2 connection preface"
-    )  # last stream ID 0, PROTOCOL_ERROR
+    assert last.endswith(bytes(7) + b"invalid HTTP/2 connection preface")  # last stream ID 0, PROTOCOL_ERROR
     assert reasons == {("protocol_error",): 1.0}
 
 
@@ -509,9 +489,7 @@ def test_slow_reader_gets_complete_responses() -> None:
             client.flush()
             streams = [client.send(b"/big") for _ in range(3)]
             connection = only_connection(proxy)
-            until(
-                lambda: len(origin.requests) == 3 and connection.write_paused, "a reader that lags"
-            )
+            until(lambda: len(origin.requests) == 3 and connection.write_paused, "a reader that lags")
             lag = connection.streams.values
             until(lambda: all(each.write_paused for each in tuple(lag())), "answers that wait")
             for each in (*lag(), *lag()):

@@ -6,13 +6,7 @@ import pytest
 
 from http2.harness import frame
 from lb.http2.connection import Connection
-from lb.http2.events import (
-    ConnectionClosed,
-    DataReceived,
-    RequestReceived,
-    ResponseReceived,
-    StreamClosed,
-)
+from lb.http2.events import ConnectionClosed, DataReceived, RequestReceived, ResponseReceived, StreamClosed
 from lb.http2.flow_control import (
     INITIAL_WINDOW,
     NEAR_WINDOW,

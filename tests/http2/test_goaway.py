@@ -15,9 +15,7 @@ from wire.harness import DEADLINE_S, Connection, Origin, Proxy, read_all, respon
 HEADERS, SETTINGS, GOAWAY = 1, 4, 7
 # The initial SETTINGS of httpx: table size, push, window, frame size, streams, header list size.
 OF_HTTPX = ((1, 4096), (2, 0), (4, 65535), (5, 16384), (3, 100), (6, 65536))
-GREETING = frame(
-    SETTINGS, 0, 0, b"".join(k.to_bytes(2, "big") + v.to_bytes(4, "big") for k, v in OF_HTTPX)
-)
+GREETING = frame(SETTINGS, 0, 0, b"".join(k.to_bytes(2, "big") + v.to_bytes(4, "big") for k, v in OF_HTTPX))
 
 
 class Slow(Origin):

@@ -22,9 +22,7 @@ from lb.proxy.clients import client
 from wire.harness import LISTENER, Origin, Proxy, response, response_script, until
 from wire.plugin_harness import proxy_with_hooks
 
-UPSTREAM = Upstream(
-    "app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5)
-)
+UPSTREAM = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5))
 Messages = Iterator[bytes]
 
 
@@ -108,9 +106,7 @@ def test_unary_call_with_metadata(channel: grpc.Channel) -> None:
     assert set(told.trailing_metadata()) == {("x-b-bin", b"\0\1"), ("x_c", "3")}
 
 
-def test_metadata_may_have_underscores_unless_it_aliases_a_header(
-    echo: tuple[Echo, str],
-) -> None:
+def test_metadata_may_have_underscores_unless_it_aliases_a_header(echo: tuple[Echo, str]) -> None:
     sent = (
         ("user_id", "7"),
         ("trace_bin_id", "8"),
@@ -223,9 +219,7 @@ def test_service_errors_are_forwarded(
     assert [name for name, _ in caught.value.trailing_metadata()] == ["date"]
 
 
-def test_a_cancel_and_a_deadline_reach_the_service(
-    channel: grpc.Channel, echo: tuple[Echo, str]
-) -> None:
+def test_a_cancel_and_a_deadline_reach_the_service(channel: grpc.Channel, echo: tuple[Echo, str]) -> None:
     never = channel.unary_unary("/echo/Never")
     for end in ("cancel", "deadline"):
         echo[0].begun.clear()
@@ -267,9 +261,7 @@ def test_proxy_errors_use_grpc_status_codes() -> None:
     [("", "serving"), ("echo", "serving"), ("ill", "the gRPC health status is not SERVING"),
      ("gone", "the backend does not know this gRPC service")],
 )  # fmt: skip
-def test_grpc_health_check_queries_the_service(
-    echo: tuple[Echo, str], service: str, expected: str
-) -> None:
+def test_grpc_health_check_queries_the_service(echo: tuple[Echo, str], service: str, expected: str) -> None:
     result = probe(echo[1], {"type": "grpc"} | ({"service": service} if service else {}))
 
     assert (result.ok, result.reason) == (expected == "serving", expected)

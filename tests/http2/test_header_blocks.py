@@ -59,10 +59,7 @@ def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
     assert peak < 4 * HEAD_BYTES_MAX
     closed = engine.events()[-1]
     assert isinstance(closed, StreamClosed)
-    assert (closed.stream_id, closed.reason) == (
-        first,
-        f"the headers are larger than {HEAD_BYTES_MAX} bytes",
-    )
+    assert (closed.stream_id, closed.reason) == (first, f"the headers are larger than {HEAD_BYTES_MAX} bytes")
     engine.receive_data(frame(HEADERS, END_HEADERS, second, OK + b"\xbe"))
     (response,) = engine.events()
     assert isinstance(response, ResponseReceived)

@@ -30,9 +30,7 @@ class Talk:
     def __init__(self, seed: int, *, server: bool) -> None:
         self.rng = random.Random(seed)
         self.server = server  # whether Accord is the server
-        self.ours: Connection = (
-            new_downstream_connection(1000) if server else new_upstream_connection()
-        )
+        self.ours: Connection = new_downstream_connection(1000) if server else new_upstream_connection()
         how = H2Configuration(client_side=server, header_encoding=None)
         self.theirs = H2Connection(how)
         self.theirs.initiate_connection()
@@ -222,9 +220,7 @@ def test_messages_arrive_intact_and_no_window_leaks(
     seed: int, server: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     consume = WindowManager.window_consumed  # `h2` wants window for empty frames too.
-    monkeypatch.setattr(
-        WindowManager, "window_consumed", lambda self, size: size and consume(self, size)
-    )
+    monkeypatch.setattr(WindowManager, "window_consumed", lambda self, size: size and consume(self, size))
     before = WORKER_BUDGET.remaining
     talk = Talk(seed, server=server)
     for _ in range(1500):

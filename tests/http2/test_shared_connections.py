@@ -60,9 +60,7 @@ class Guarded:
         finally:
             self.open.discard(number)
 
-    def _take(
-        self, connection: Connection, h2: H2Connection, event: RequestReceived, number: int
-    ) -> None:
+    def _take(self, connection: Connection, h2: H2Connection, event: RequestReceived, number: int) -> None:
         path = dict(event.headers)[b":path"]
         self.paths.append(path)
         if path == b"/held":
@@ -181,10 +179,7 @@ def test_dead_connections_are_abandoned_despite_short_client_deadlines(
         assert isinstance(pool, Http2Pool)
         connections = pool._connections
         until(
-            lambda: (
-                pool.silent_since
-                or any(monotonic() > each.presumed_dead_at for each in connections)
-            ),
+            lambda: pool.silent_since or any(monotonic() > each.presumed_dead_at for each in connections),
             "PRESUMED_DEAD_S after the client has left",
         )
 
@@ -201,25 +196,15 @@ def test_connection_that_allows_no_more_streams_is_closed() -> None:
         h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 0})
         send_ok(h2, event)
 
-    with (
-        Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         assert [client.ask().body for _ in range(3)] == [b"ok"] * 3
         assert proxy.idle == 0
 
 
-def test_a_slow_response_alone_does_not_retire_a_connection(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_slow_response_alone_does_not_retire_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.backends.http2.PRESUMED_DEAD_S", 0.0)
     backend = Guarded()
-    with (
-        Origin(backend.script) as origin,
-        Proxy([origin], upstream=H2) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         client.send()
         until(lambda: backend.paths, "the first request")
         client.send()

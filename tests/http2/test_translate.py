@@ -25,9 +25,7 @@ def test_content_length_must_be_a_plain_number(length: bytes) -> None:
     with pytest.raises(ClientError):
         ask(b"POST", b"/", (b"content-length", length))
     with pytest.raises(BackendError):
-        response_from_h2(
-            [(b":status", b"200"), (b"content-length", length)], None, b"GET", end_stream=False
-        )
+        response_from_h2([(b":status", b"200"), (b"content-length", length)], None, b"GET", end_stream=False)
 
 
 LINES = b" HTTP/1.1\r\nhost: y\r\n\r\n", b" HTTP/1.1\r\nupgrade: x\r\ny: ", b"\nx", b"\rx"

@@ -37,9 +37,7 @@ timeouts = {{ response_header = "10m" }}
 def most(pid: int) -> int:
     """Return a process's peak resident memory, in bytes."""
     (line,) = (
-        each
-        for each in Path(f"/proc/{pid}/status").read_text().splitlines()
-        if each.startswith("VmHWM:")
+        each for each in Path(f"/proc/{pid}/status").read_text().splitlines() if each.startswith("VmHWM:")
     )
     return int(line.split()[1]) * 1024
 
@@ -121,9 +119,7 @@ def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
     upload = tmp_path / "upload"
     upload.write_bytes(bytes(MIB // 4))
     with Origin(script) as origin, ExitStack() as stack:
-        daemon = Daemon(
-            tmp_path / "one", (CONFIG % origin.address).format(port="{port}"), workers=1
-        )
+        daemon = Daemon(tmp_path / "one", (CONFIG % origin.address).format(port="{port}"), workers=1)
         stack.callback(daemon.end)
         daemon.start()
         (worker,) = daemon.workers()

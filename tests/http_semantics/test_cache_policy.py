@@ -114,8 +114,7 @@ def test_authenticated_response_is_cached_only_if_shareable() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "age"),
-    [("7", 7), ("7, 0", 7), ("0, 7", 0), ("abc", 0), ("-7", 0), ("7.0", 0)],
+    ("value", "age"), [("7", 7), ("7, 0", 7), ("0, 7", 0), ("abc", 0), ("-7", 0), ("7.0", 0)]
 )
 def test_initial_age_is_counted(value: str, age: int) -> None:
     terms = kept("Cache-Control: max-age=60", f"Age: {value}")
@@ -225,25 +224,10 @@ def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
     )
 
     assert parse_cache_tags(answer) == {
-        *(
-            "shop",
-            "a b",
-            "p-17",
-            "on sale",
-            "on",
-            "sale",
-            "one",
-            "two",
-            "/books/1",
-            "/books",
-            "x1",
-            "x2",
-        ),
+        *("shop", "a b", "p-17", "on sale", "on", "sale", "one", "two", "/books/1", "/books", "x1", "x2"),
         *("cat_p_1", "FPC"),
     }
-    assert headers_to_store(answer) == lines(
-        'Cache-Groups: "shop", "a b"', "Content-Type: text/html"
-    )
+    assert headers_to_store(answer) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
     many = "Surrogate-Key: " + " ".join(map(str, range(TAGS_MAX + 1)))
     assert kept("Cache-Control: max-age=60", many) == f"more than {TAGS_MAX} tags"
 

@@ -62,18 +62,14 @@ def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
 )
 def test_addresses_are_forwarded_without_ports(said: bytes, chain: bytes) -> None:
     """With ports, Express, Koa, Werkzeug and Hypercorn treated each connection as a new client."""
-    peer = forwarded_client(
-        b"\r\nX-Forwarded-For: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST
-    )
+    peer = forwarded_client(b"\r\nX-Forwarded-For: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST)
 
     assert peer.forwarded_for == chain + b", 10.0.0.1"
 
 
 @pytest.mark.parametrize(("said", "proto"), [(b"wss", b"https"), (b"ws", b"http")])
 def test_traefik_websocket_schemes_are_understood(said: bytes, proto: bytes) -> None:
-    peer = forwarded_client(
-        b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST
-    )
+    peer = forwarded_client(b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST)
 
     assert peer.proto == proto
 

@@ -20,9 +20,7 @@ def evaluate_conditions(
     *fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10
 ) -> Selection:
     block = "".join(f"\r\n{field}" for field in ("Host: a", *fields)).encode() + b"\r\n"
-    return select(
-        method, request_conditions(RequestFields(block)), etag=etag, modified=CHANGED, size=size
-    )
+    return select(method, request_conditions(RequestFields(block)), etag=etag, modified=CHANGED, size=size)
 
 
 def told(chosen: Selection) -> tuple[int, int, int, bytes]:
@@ -137,13 +135,8 @@ def test_range_on_an_empty_response_is_ignored() -> None:
         ("v1", b'"v1"', 200),
     ],
 )
-def test_if_range_requires_an_exact_validator_match(
-    condition: str, etag: bytes, status: int
-) -> None:
-    assert (
-        evaluate_conditions("Range: bytes=0-1", f"If-Range: {condition}", etag=etag).status
-        == status
-    )
+def test_if_range_requires_an_exact_validator_match(condition: str, etag: bytes, status: int) -> None:
+    assert evaluate_conditions("Range: bytes=0-1", f"If-Range: {condition}", etag=etag).status == status
 
 
 def test_304_omits_body_headers() -> None:

@@ -32,9 +32,7 @@ def parse(data: bytes, method: str) -> tuple[h11.Response, bytes]:
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-@pytest.mark.parametrize(
-    "status", [200, 204, 304, 308, 400, 404, 405, 408, 413, 414, 431, 502, 503, 504]
-)
+@pytest.mark.parametrize("status", [200, 204, 304, 308, 400, 404, 405, 408, 413, 414, 431, 502, 503, 504])
 @given(end=st.sampled_from(["ok", *PROXY_ERRORS]), detail=st.text(max_size=80))
 def test_replies_are_valid(method: str, status: int, end: str, detail: str) -> None:
     reply = Reply(status, end, detail)
@@ -68,9 +66,7 @@ def test_proxy_status_names_the_setting() -> None:
 def test_error_page_expands_only_known_placeholders() -> None:
     reply = Reply(502, "backend_refused", "<refused> {id}")
 
-    asked = render_error_page(
-        reply, "<p>{status} {reason}: {detail} ({id}, {upstream})</p>", "7-1", "app"
-    )
+    asked = render_error_page(reply, "<p>{status} {reason}: {detail} ({id}, {upstream})</p>", "7-1", "app")
     plain = render_error_page(reply, "<style>p { color: red }</style>", "7-1", "app")
 
     assert asked.body == "<p>502 Bad Gateway: &lt;refused&gt; {id} (7-1, app)</p>"

@@ -17,9 +17,7 @@ def pauses(kind: str, *, target: str = "/", sized: bool = False) -> bool:
     framing = "Content-Length: 9" if sized else "Transfer-Encoding: chunked"
     data = f"HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\n{framing}\r\n\r\n".encode()
     request = f"POST {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
-    return is_streaming(
-        parse_request_head(request, None, 8192, 100), parse_response_head(data, None)
-    )
+    return is_streaming(parse_request_head(request, None, 8192, 100), parse_response_head(data, None))
 
 
 @pytest.mark.parametrize(

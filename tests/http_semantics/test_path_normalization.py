@@ -139,10 +139,7 @@ def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: b
             kept.append(one)
     ends_open = bool(folders) and (folder or folders[-1] in (".", ".."))
 
-    assert (
-        normalise_path(path)
-        == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
-    )
+    assert normalise_path(path) == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
 
 
 def test_route_patterns_are_normalized() -> None:

@@ -22,10 +22,7 @@ from lb.http.routing import (
 )
 from lb.model import Listener, Respond, Route
 
-LISTENERS = (
-    Listener("http", (":80",), upstream="app"),
-    Listener("inner", (":81",), ready_path="/-/ready"),
-)
+LISTENERS = (Listener("http", (":80",), upstream="app"), Listener("inner", (":81",), ready_path="/-/ready"))
 UPSTREAMS = ("app", "api", "static", "canary")
 
 
@@ -390,9 +387,7 @@ def test_explaining_names_the_first_condition_that_fails() -> None:
         found = routes.explain(
             "http", asked["host"], asked["path"], asked["method"], lambda _: request.get("k", "")
         )
-        return [
-            f"{reason.route}{'+' if reason.matches else '-'} {reason.reason}" for reason in found
-        ]
+        return [f"{reason.route}{'+' if reason.matches else '-'} {reason.reason}" for reason in found]
 
     assert why(k="v") == [
         "api+ host a.com, path /v1, method GET, header k: v",
@@ -549,8 +544,7 @@ def test_explanation_hides_credentials() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "name"),
-    [(b"A.com:80", "a.com"), (b"[::1]:8080", "[::1]"), (b"[::1]", "[::1]"), (None, "")],
+    ("value", "name"), [(b"A.com:80", "a.com"), (b"[::1]:8080", "[::1]"), (b"[::1]", "[::1]"), (None, "")]
 )
 def test_host_matching_ignores_the_port(value: bytes | None, name: str) -> None:
     assert normalise_host(value) == name

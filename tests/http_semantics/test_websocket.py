@@ -23,9 +23,7 @@ def frame(payload: bytes, masked: bool) -> bytes:
 
 
 frames = st.lists(
-    st.builds(
-        frame, st.sampled_from([0, 1, 125, 126, 127, 65535, 65536]).map(bytes), st.booleans()
-    ),
+    st.builds(frame, st.sampled_from([0, 1, 125, 126, 127, 65535, 65536]).map(bytes), st.booleans()),
     min_size=1,
     max_size=5,
 )

@@ -74,9 +74,7 @@ async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         channel.close_fds(used)
-    assert [[channel.read_memfd(got) for got in fds] for _, fds in there.heard] == [
-        [b"seven"] * 3
-    ] * 2
+    assert [[channel.read_memfd(got) for got in fds] for _, fds in there.heard] == [[b"seven"] * 3] * 2
     channel.close_fds([fds[0], *(fd for _, fds in there.heard for fd in fds)])
     there.channel.close()
     await here.until(lambda: here.ended)

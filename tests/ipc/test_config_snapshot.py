@@ -212,17 +212,9 @@ def test_endpoints_of_a_backend() -> None:
 
 
 @pytest.mark.parametrize(
-    ("counts", "weights"),
-    [
-        ((1, 1), (1, 1)),
-        ((1, 2), (2, 1)),
-        ((2, 3), (3, 2)),
-        ((0, 4), (4, 1)),
-    ],
+    ("counts", "weights"), [((1, 1), (1, 1)), ((1, 2), (2, 1)), ((2, 3), (3, 2)), ((0, 4), (4, 1))]
 )
-def test_a_weight_is_shared_evenly_by_integers(
-    counts: tuple[int, ...], weights: tuple[int, ...]
-) -> None:
+def test_a_weight_is_shared_evenly_by_integers(counts: tuple[int, ...], weights: tuple[int, ...]) -> None:
     scale = editions.weight_scale(counts)
     assert tuple(editions.endpoint_weight(1, count or 1, scale) for count in counts) == weights
 
@@ -252,9 +244,7 @@ def upstream_of(*backends: BackendEntry) -> UpstreamEntry:
     return UpstreamEntry(revision, {each.key: each for each in backends})
 
 
-def compose(
-    composer: SnapshotBuilder, config: Config, registry: Registry, **more: Any
-) -> ConfigSnapshot:
+def compose(composer: SnapshotBuilder, config: Config, registry: Registry, **more: Any) -> ConfigSnapshot:
     return composer.build(SnapshotInputs(config, registry, **more), 1)
 
 
@@ -272,9 +262,7 @@ def test_file_backends_serve_until_the_registry_has_the_upstream() -> None:
             "bare": {},
         }
     )
-    registry = Registry(
-        "r", 9, {"api": upstream_of(entry("10.0.0.3:80", state=State.DRAINING, backup=True))}
-    )
+    registry = Registry("r", 9, {"api": upstream_of(entry("10.0.0.3:80", state=State.DRAINING, backup=True))})
     snapshot = compose(SnapshotBuilder("n", "lb-0"), config, registry)
     assert served(snapshot) == {
         "app": (Endpoint("one", "10.0.0.1:80", 3),),
@@ -351,11 +339,7 @@ def test_worker_config_reflects_the_config() -> None:
         },
         access_log={"output": "off", "redact": "query"},
     )
-    plans = (
-        SnapshotAssembler()
-        .load(compose(SnapshotBuilder("n", "lb-0"), config, Registry("r")))
-        .config
-    )
+    plans = SnapshotAssembler().load(compose(SnapshotBuilder("n", "lb-0"), config, Registry("r"))).config
     assert plans is not None
     assert (plans.node, plans.via) == ("n", "lb-0")
     assert plans.listeners[0].addresses == ("127.0.0.1:8080",)
@@ -373,10 +357,7 @@ def test_worker_config_reflects_the_config() -> None:
     assert [each.checked for each in plans.upstreams] == [True, False, True]
     assert plans.upstreams[0].drain.soft == 1.0
     assert plans.upstreams[0].panic_threshold == 0.5
-    assert (plans.upstreams[1].balance, plans.upstreams[1].host_header) == (
-        "round_robin",
-        "backend",
-    )
+    assert (plans.upstreams[1].balance, plans.upstreams[1].host_header) == ("round_robin", "backend")
     assert plans.upstreams[2].retries.attempts == 3
     assert plans.access_log.redact == ("query",)
 
@@ -402,12 +383,7 @@ def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
     backends = [entry(f"10.0.{index // 250}.{index % 250}:80") for index in range(1000)]
     registry = Registry("r", 1, {"app": upstream_of(*backends)})
     snapshot = compose(composer, config, registry)
-    assert set(snapshot.worker_parts()) == {
-        "config",
-        "upstream/app/0",
-        "upstream/app/1",
-        "verdicts",
-    }
+    assert set(snapshot.worker_parts()) == {"config", "upstream/app/0", "upstream/app/1", "verdicts"}
     assert [each.key for each in served(snapshot)["app"]] == [each.key for each in backends]
     backends[700] = entry(backends[700].key, revision=2, weight=5)
     registry = Registry("r", 2, {"app": upstream_of(*backends)})

@@ -52,13 +52,7 @@ def test_local_addresses_need_explicit_token_permission(endpoint: str) -> None:
 
 @pytest.mark.parametrize(
     "endpoint",
-    [
-        "10.0.0.5:80",
-        "https://192.168.1.2:443",
-        "203.0.113.7:80",
-        "[fd12::5]:80",
-        "[2001:db8::5]:80",
-    ],
+    ["10.0.0.5:80", "https://192.168.1.2:443", "203.0.113.7:80", "[fd12::5]:80", "[2001:db8::5]:80"],
 )
 def test_other_addresses_are_allowed_unless_the_token_lists_networks(endpoint: str) -> None:
     assert is_endpoint_allowed(endpoint, ())
@@ -108,9 +102,7 @@ def test_every_resolved_address_of_a_name_is_checked() -> None:
     assert bad in denied_endpoints(None, entry, {"app.example:80": (bad,)}, ()).reason
     assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, ()) == (bad,)
     assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, [bad]) == ()
-    assert allowed_endpoints(row._replace(from_file=True), {"app.example:80": (bad,)}, [bad]) == (
-        bad,
-    )
+    assert allowed_endpoints(row._replace(from_file=True), {"app.example:80": (bad,)}, [bad]) == (bad,)
 
 
 def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:

@@ -63,11 +63,7 @@ def instant_server(context: ssl.SSLContext, behaviour: str) -> Iterator[tuple[in
             sock.sendall(response.read())
         return client
 
-    with (
-        ExitStack() as stack,
-        listening_socket() as listener,
-        pytest.MonkeyPatch.context() as patch,
-    ):
+    with ExitStack() as stack, listening_socket() as listener, pytest.MonkeyPatch.context() as patch:
         listener.settimeout(PATIENCE)
         patch.setattr(context, "wrap_bio", wrap_bio)
         yield listener.getsockname()[1], started
@@ -136,9 +132,7 @@ async def test_the_certificate_is_verified_against_the_host_name() -> None:
     context, loop = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), asyncio.get_running_loop()
     CA.configure_trust(context)
     with instant_server(context, "responds") as (port, _):
-        transport, _ = await loop.create_connection(
-            asyncio.Protocol, "localhost", port, ssl=context
-        )
+        transport, _ = await loop.create_connection(asyncio.Protocol, "localhost", port, ssl=context)
         transport.abort()
     mismatch = pytest.raises(ssl.SSLCertVerificationError, match="mismatch")
     with instant_server(context, "responds") as (port, _), mismatch:

@@ -166,10 +166,7 @@ def test_torn_slot_reads_as_zero(memory: int) -> None:
 
 
 @given(
-    st.lists(
-        st.tuples(st.binary(max_size=80), st.floats(-1e300, 1e300, allow_subnormal=False)),
-        max_size=60,
-    )
+    st.lists(st.tuples(st.binary(max_size=80), st.floats(-1e300, 1e300, allow_subnormal=False)), max_size=60)
 )
 def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, float]]) -> None:
     descriptor = create_table_memory(2**16)

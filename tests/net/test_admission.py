@@ -77,9 +77,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_evicted_client_is_from_a_network_with_the_most_slots(
-    steps: list[tuple[str, int, bool]],
-) -> None:
+def test_evicted_client_is_from_a_network_with_the_most_slots(steps: list[tuple[str, int, bool]]) -> None:
     listener: AdmissionQueue[int] = AdmissionQueue(6)
     idle: dict[int, bool] = {}  # Maps each idle client to whether it is known.
     busy: set[int] = set()

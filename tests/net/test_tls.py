@@ -47,9 +47,7 @@ def home_made() -> tuple[bytes, bytes]:
         for name, key, extension in zip(names, keys, extensions, strict=True)
     )
     key = keys[1].private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     return authority, server + key
 
@@ -90,12 +88,8 @@ def by_file(authority: bytes, folder: Path) -> ssl.SSLContext:
 
 
 @pytest.mark.usefixtures("strict")
-@pytest.mark.parametrize(
-    "context", [by_file, lambda authority, _: client_context(ca_certs=authority)]
-)
-def test_home_made_ca_is_trusted(
-    context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("context", [by_file, lambda authority, _: client_context(ca_certs=authority)])
+def test_home_made_ca_is_trusted(context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path) -> None:
     authority, pair = home_made()
     shake_hands(context(authority, tmp_path), pair)
 

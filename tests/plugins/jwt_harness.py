@@ -33,10 +33,7 @@ SOON = RelativeTime(600)
 def resolve_times(claims: dict[str, Any] | None) -> dict[str, Any]:
     now = int(datetime.now(UTC).timestamp())
     whole = {"exp": SOON, "sub": "alice", **(claims or {})}
-    return {
-        name: now + value if isinstance(value, RelativeTime) else value
-        for name, value in whole.items()
-    }
+    return {name: now + value if isinstance(value, RelativeTime) else value for name, value in whole.items()}
 
 
 @cache
@@ -75,10 +72,7 @@ def jwk(kind: str, kid: str | None, **more: Any) -> dict[str, Any]:
 
 
 def token(
-    claims: dict[str, Any] | None = None,
-    kind: str = "RSA",
-    algorithm: str = "RS256",
-    **head: Any,
+    claims: dict[str, Any] | None = None, kind: str = "RSA", algorithm: str = "RS256", **head: Any
 ) -> str:
     return str(jwt.encode(resolve_times(claims), private_key(kind), algorithm, headers=head))
 

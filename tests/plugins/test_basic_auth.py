@@ -185,9 +185,7 @@ def test_unknown_user_is_rejected_with_another_users_password() -> None:
 
 async def test_hashing_does_not_block_the_event_loop() -> None:
     plugin = made(users={"alice": bcrypted("x", 10)})
-    asked = asyncio.ensure_future(
-        call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
-    )
+    asked = asyncio.ensure_future(call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}"))
     count = 0
     while not asked.done():
         await asyncio.sleep(0)
@@ -227,21 +225,15 @@ async def test_too_many_concurrent_hashes_return_503() -> None:
     statuses = [outcome.got.status for outcome in outcomes]
     assert statuses.count(401) == THREADS + WAITING
     assert statuses.count(503) == 50 - THREADS - WAITING == bench.counts["busy"]
-    assert all(
-        outcome.got.headers.get("Retry-After") for outcome in outcomes if outcome.got.status == 503
-    )
+    assert all(outcome.got.headers.get("Retry-After") for outcome in outcomes if outcome.got.status == 503)
     right = await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
     assert right.got.status == 200, "those that waited are through"
 
 
 async def test_guessing_client_does_not_delay_other_clients() -> None:
     bench = FakeContext()
-    plugin = made(
-        bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1
-    )
-    assert (
-        await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
-    ).got.status == 200
+    plugin = made(bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1)
+    assert (await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")).got.status == 200
     bench.time += 3600  # The cache entry has expired, but the credentials are still recognized.
 
     def asks(name: str, password: str, client: str) -> asyncio.Future[Outcome]:
@@ -270,9 +262,7 @@ async def test_guessing_client_does_not_delay_other_clients() -> None:
     assert statuses.count(503) == bench.counts["busy"] > 40
 
 
-async def test_slow_verification_returns_503_and_a_retry_succeeds(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_slow_verification_returns_503_and_a_retry_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
     """With two-second hashes and many guessing clients, no hook may exceed its timeout."""
     bench, gate = FakeContext(), threading.Event()
     plugin = made(bench, users={"alice": bcrypted("x")}, max_concurrent=1)
@@ -389,9 +379,7 @@ def test_empty_file_rejects_all_users(tmp_path: Path) -> None:
     assert status(made(file=str(file)), "alice", "one") == 401
 
 
-def test_htpasswd_default_hash_is_accepted_with_a_warning(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     users = {  # Generated with `openssl passwd -apr1`.
         "alice": "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/",
         "bob": "$apr1$x$IvoVrqqic3TU9DxEs5shC.",

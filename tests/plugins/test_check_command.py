@@ -65,9 +65,7 @@ def test_plugin_exception_is_reported_with_its_line(tmp_path: Path) -> None:
     assert "Traceback" not in done.output
 
 
-def test_plugins_can_be_listed_with_a_broken_config(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_plugins_can_be_listed_with_a_broken_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("lb.toml").write_text("[route.a]\nrate_limit = '1/s'")
 

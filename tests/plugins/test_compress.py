@@ -150,9 +150,7 @@ def test_ineligible_response_is_not_compressed(response: str) -> None:
         ("GET /", "304 Not Modified\nContent-Type: text/html", b""),
     ],
 )
-def test_response_without_a_body_is_not_compressed(
-    request_line: str, response: str, body: bytes
-) -> None:
+def test_response_without_a_body_is_not_compressed(request_line: str, response: str, body: bytes) -> None:
     outcome = got(response=response, body=body, request=request_line)
 
     assert outcome.got.body == b""
@@ -193,11 +191,7 @@ def test_content_types_are_configurable() -> None:
     def coding(kind: str) -> str | None:
         return coding_of(got(response=f"200 OK\nContent-Type: {kind}", plugin=plugin))
 
-    assert [coding("application/zip"), coding("model/x"), coding("text/html")] == [
-        "zstd",
-        "zstd",
-        None,
-    ]
+    assert [coding("application/zip"), coding("model/x"), coding("text/html")] == ["zstd", "zstd", None]
 
 
 # --- Header changes ---------------------------------------------------------------------------
@@ -213,9 +207,7 @@ def test_content_types_are_configurable() -> None:
     ],
 )
 @pytest.mark.parametrize("accepted", [ALL, None])
-def test_vary_includes_accept_encoding(
-    vary: str | None, expected: list[str], accepted: str | None
-) -> None:
+def test_vary_includes_accept_encoding(vary: str | None, expected: list[str], accepted: str | None) -> None:
     response = "200 OK\nContent-Type: text/html" + (f"\nVary: {vary}" if vary else "")
 
     assert got(accepted, response).got.headers.all("Vary") == expected
@@ -234,13 +226,10 @@ def test_etag_becomes_weak(etag: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "expected"),
-    [('W/"a"', 'W/"a"'), ('"x", W/"a"', 'W/"a"'), ('"a"', '"a"'), ("*", '"a"')],
+    ("asked", "expected"), [('W/"a"', 'W/"a"'), ('"x", W/"a"', 'W/"a"'), ('"a"', '"a"'), ("*", '"a"')]
 )
 def test_revalidation_of_a_weak_etag_returns_the_weak_etag(asked: str, expected: str) -> None:
-    outcome = got(
-        response='304 Not Modified\nETag: "a"', body=b"", request=f"GET /\nIf-None-Match: {asked}"
-    )
+    outcome = got(response='304 Not Modified\nETag: "a"', body=b"", request=f"GET /\nIf-None-Match: {asked}")
 
     assert outcome.got.headers.get("ETag") == expected
 

@@ -44,9 +44,7 @@ def test_watched_body_keeps_its_content_and_length() -> None:
 
 
 def test_plugin_knows_its_location_in_the_config() -> None:
-    assert (
-        Listens(None, FakeContext(config_path="listener.web#2")).ctx.config_path == "listener.web#2"
-    )
+    assert Listens(None, FakeContext(config_path="listener.web#2")).ctx.config_path == "listener.web#2"
 
 
 class Remembers(Plugin[None]):

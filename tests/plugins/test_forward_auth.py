@@ -134,9 +134,7 @@ async def test_non_ascii_bytes_are_passed_unchanged() -> None:
 
 
 async def test_auth_response_headers_replace_client_headers() -> None:
-    auth_server = AuthServer(
-        202, [("X-User", "alice"), ("x-group", "a"), ("X-Group", "b"), ("X-No", "1")]
-    )
+    auth_server = AuthServer(202, [("X-User", "alice"), ("x-group", "a"), ("X-Group", "b"), ("X-No", "1")])
 
     outcome = await asked_once(
         auth_server,
@@ -324,10 +322,7 @@ def test_unused_plugin_stops_cleanly() -> None:
         ({"url": "http://a/", "timeout": "0s"}, "greater than 0"),
         ({"url": "http://a/", "max_concurrent": 0}, "max_concurrent"),
         ({"url": "http://a/", "headers": ["host"]}, "Accord manages this header"),
-        (
-            {"url": "http://a/", "backend_headers": ["x-forwarded-for"]},
-            "Accord manages this header",
-        ),
+        ({"url": "http://a/", "backend_headers": ["x-forwarded-for"]}, "Accord manages this header"),
         ({"url": "http://a/", "method": "PUT"}, "method"),
     ],
 )
@@ -338,8 +333,6 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
 
 async def test_duplicate_credentials_return_400() -> None:
     auth_server = AuthServer()
-    outcome = await asked_once(
-        auth_server, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg=="
-    )
+    outcome = await asked_once(auth_server, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg==")
     assert outcome.got.status == 400
     assert auth_server.asked == []

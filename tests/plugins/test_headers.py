@@ -96,9 +96,7 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     ("request_", "errors", "changed"),
     [("GET /pages", False, True), ("GET /none", False, False), ("GET /none", True, True)],
 )
-def test_response_rules_on_proxy_generated_errors(
-    request_: str, errors: bool, changed: bool
-) -> None:
+def test_response_rules_on_proxy_generated_errors(request_: str, errors: bool, changed: bool) -> None:
     config = {"response": {"set": {"Cache-Control": "public"}}, "errors": errors}
     backends = ("b1",) if request_ == "GET /pages" else ()
     got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).got

@@ -40,9 +40,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
         ({"deny": "10.0.0.0/8"}, "unknown", 403),
     ],
 )
-def test_clients_are_allowed_or_denied_by_address(
-    config: dict[str, Any], client: str, status: int
-) -> None:
+def test_clients_are_allowed_or_denied_by_address(config: dict[str, Any], client: str, status: int) -> None:
     made = make(PLUGIN, config)
     assert call(made, client=client).got.status == status
     assert call(made, client=client).got.status == status  # The second call uses the cache.
@@ -56,9 +54,7 @@ def test_denied_clients_are_counted() -> None:
 
 
 NETWORKS = st.builds(
-    lambda number, length: IPv4Network((number << (32 - length), length)),
-    st.integers(0, 15),
-    st.just(4),
+    lambda number, length: IPv4Network((number << (32 - length), length)), st.integers(0, 15), st.just(4)
 ) | st.builds(
     lambda number, length: IPv4Network(((number >> (8 - length)) << (32 - length), length)),
     st.integers(0, 255),
@@ -66,14 +62,8 @@ NETWORKS = st.builds(
 )
 
 
-@given(
-    st.lists(st.tuples(NETWORKS, st.booleans()), max_size=8),
-    st.integers(0, 255),
-    st.booleans(),
-)
-def test_longest_prefix_wins(
-    rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool
-) -> None:
+@given(st.lists(st.tuples(NETWORKS, st.booleans()), max_size=8), st.integers(0, 255), st.booleans())
+def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool) -> None:
     module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     address = IPv4Address(first << 24)
     holding = [(net.prefixlen, not allowed) for net, allowed in rules if address in net]

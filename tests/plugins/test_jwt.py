@@ -44,9 +44,7 @@ from plugins.jwt_harness import (
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("source", ["key_file", "jwks_file"])
-def test_public_key_algorithms_are_verified(
-    kind: str, algorithm: str, source: str, tmp_path: Path
-) -> None:
+def test_public_key_algorithms_are_verified(kind: str, algorithm: str, source: str, tmp_path: Path) -> None:
     file = tmp_path / "keys"
     content = {"key_file": pem(kind), "jwks_file": json.dumps({"keys": [jwk(kind, "1")]})}
     file.write_text(content[source])
@@ -86,8 +84,7 @@ def test_public_key_is_not_accepted_as_an_hmac_key(tmp_path: Path) -> None:
     forged += "." + encode_segment(mac)
 
     assert (
-        rejection_reason(make_plugin(key_file=str(file)), forged)
-        == "the signature algorithm is not allowed"
+        rejection_reason(make_plugin(key_file=str(file)), forged) == "the signature algorithm is not allowed"
     )
 
 
@@ -117,9 +114,7 @@ def test_public_key_is_not_accepted_as_an_hmac_key(tmp_path: Path) -> None:
         ({}, {"sub": 7}, None),
     ],
 )
-def test_claims_are_validated(
-    config: dict[str, Any], claims: dict[str, Any], expected: str | None
-) -> None:
+def test_claims_are_validated(config: dict[str, Any], claims: dict[str, Any], expected: str | None) -> None:
     plugin = make_plugin(**config)
 
     if expected is None:
@@ -192,9 +187,7 @@ def test_missing_token_returns_a_challenge() -> None:
         ({"header": "x-token"}, "Authorization: Bearer {}", 401),
     ],
 )
-def test_token_is_read_from_the_configured_location(
-    config: dict[str, Any], head: str, expected: int
-) -> None:
+def test_token_is_read_from_the_configured_location(config: dict[str, Any], head: str, expected: int) -> None:
     plugin = make_plugin(**config)
     request = "GET /\n" + head.replace("{}", secret_token())
 
@@ -211,9 +204,7 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
         "not": "x-not",
     }
     plugin = make_plugin(claims=names)
-    good = secret_token(
-        {"admin": True, "roles": ["a", "b"], "level": 3, "who": {"ä": 1}, "sub": "Zoë"}
-    )
+    good = secret_token({"admin": True, "roles": ["a", "b"], "level": 3, "who": {"ä": 1}, "sub": "Zoë"})
     forged = "".join(f"\n{name}: forged" for name in names.values())
     for _ in range(2):  # The second request uses the cache.
         sent = ask(plugin, good, forged).sent
@@ -230,9 +221,7 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
 
 @pytest.mark.parametrize("value", ["a\r\nx-admin: 1", "a\0", "x" * 5000, "\x7f"])
 def test_token_with_a_claim_invalid_in_a_header_is_refused(value: str) -> None:
-    assert rejection_reason(
-        make_plugin(claims={"sub": "x-user"}), secret_token({"sub": value})
-    ) == (
+    assert rejection_reason(make_plugin(claims={"sub": "x-user"}), secret_token({"sub": value})) == (
         "a token claim cannot be passed to the backend in a header: its value is too long or has a "
         "forbidden character"
     )
@@ -294,10 +283,7 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
         ({**HS, "jwks_file": "/x"}, "exactly one"),
         ({"algorithms": ["HS256"], "secret": "short"}, "at least 32"),
         ({"algorithms": ["HS512"], "secret": "s" * 63}, "at least 64"),
-        (
-            {"algorithms": ["RS256"], "secret": SECRET},
-            "RS256 signatures cannot be verified with secret",
-        ),
+        ({"algorithms": ["RS256"], "secret": SECRET}, "RS256 signatures cannot be verified with secret"),
         ({"algorithms": ["RS256", "HS256"], "key_file": "/x"}, "HS256 signatures cannot be"),
         ({"algorithms": ["RS256"], "key_file": "x.pem"}, "must be an absolute path"),
         ({"algorithms": ["RS256"], "jwks_url": "login.example.com"}, "is not a valid URL"),
@@ -348,9 +334,7 @@ def test_second_token_under_another_scheme_is_refused() -> None:
         assert call(make_plugin(cookie="login"), asked).got.status == 401
 
 
-@pytest.mark.parametrize(
-    "name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"]
-)
+@pytest.mark.parametrize("name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"])
 def test_different_token_in_the_query_is_refused(name: str) -> None:
     mine = secret_token()
     bearer = f"\nAuthorization: Bearer {mine}"

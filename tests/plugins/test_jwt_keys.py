@@ -69,9 +69,7 @@ def test_changed_key_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureF
         ({**jwk("RSA", "1"), "n": "!"}, False),
     ],
 )
-def test_only_suitable_keys_of_a_set_are_used(
-    key: dict[str, Any], fine: bool, tmp_path: Path
-) -> None:
+def test_only_suitable_keys_of_a_set_are_used(key: dict[str, Any], fine: bool, tmp_path: Path) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, key, jwk("P-256", "other"))
     plugin = make_plugin(jwks_file=str(file), algorithms=["RS256", "ES256"])
@@ -129,9 +127,7 @@ async def test_keys_are_fetched_and_refreshed() -> None:
 
 
 @pytest.mark.parametrize("bad", [500, 302, b"{", b'{"keys": []}', b"x" * 2_000_000, b"[" * 9999])
-async def test_the_last_good_keys_are_kept(
-    bad: int | bytes, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_the_last_good_keys_are_kept(bad: int | bytes, caplog: pytest.LogCaptureFixture) -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = make_plugin(bench, jwks_url=url)
@@ -145,9 +141,7 @@ async def test_the_last_good_keys_are_kept(
         assert await asked(plugin, token({"sub": "bob"}, kid="one")) == 200
     assert bench.counts["fetch_failed"] == 1
 
-    assert any(
-        "the previous keys stay in use" in text and "http://" in text for text in caplog.messages
-    )
+    assert any("the previous keys stay in use" in text and "http://" in text for text in caplog.messages)
 
 
 async def test_unknown_kid_triggers_one_immediate_fetch() -> None:
@@ -216,9 +210,7 @@ async def test_cancelled_request_does_not_cancel_a_shared_key_fetch() -> None:
         plugin.stop()
 
 
-async def test_newly_installed_system_ca_is_trusted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_newly_installed_system_ca_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No restart is needed, and the CA may lack extensions that Python 3.13 requires."""
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)

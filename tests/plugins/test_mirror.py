@@ -202,9 +202,7 @@ async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
 
 async def test_body_at_the_size_limit_is_copied() -> None:
     shadow = Shadow()
-    await copied(
-        shadow, "POST /\nTransfer-Encoding: chunked", body=[b"x" * 1000] * 2, body_max="2000B"
-    )
+    await copied(shadow, "POST /\nTransfer-Encoding: chunked", body=[b"x" * 1000] * 2, body_max="2000B")
 
     assert [len(body) for _, _, body in shadow.got] == [2000]
 

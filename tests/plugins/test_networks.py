@@ -71,8 +71,7 @@ def test_small_change_to_a_long_list_avoids_a_full_reparse() -> None:
 
 
 @pytest.mark.parametrize(
-    ("client", "one"),
-    [("10.1.2.3", "10.1.2.3"), ("2001:db8::1:9", "2001:db8::"), ("unix:", "unix:")],
+    ("client", "one"), [("10.1.2.3", "10.1.2.3"), ("2001:db8::1:9", "2001:db8::"), ("unix:", "unix:")]
 )
 def test_addresses_are_grouped_into_client_networks(client: str, one: str) -> None:
     assert client_network(client) == one

@@ -151,9 +151,7 @@ async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
         assert page.sent is not None
         assert page.sent.headers.all("x-user") == ["alice@example.com"]
         assert page.sent.headers.all("x-groups") == ["ops,dev"]
-        assert page.sent.headers.all("cookie") == ["theme=dark"], (
-            "the plugin's cookies are not forwarded"
-        )
+        assert page.sent.headers.all("cookie") == ["theme=dark"], "the plugin's cookies are not forwarded"
 
         again = await browser.ask("GET /-/login?code=code-0\nHost: shop.example")
         assert again.got.status == 400, "a callback without its state is rejected"
@@ -167,10 +165,7 @@ async def test_session_is_valid_only_where_the_key_is_shared() -> None:
         newer, older = "a newer secret, of today", "a secret of the cookies"
         for known, config in (
             (True, same),
-            (
-                True,
-                {**same, "cookie_secret": [newer, older]},
-            ),
+            (True, {**same, "cookie_secret": [newer, older]}),
             (False, {**same, "cookie_secret": [newer]}),
             (False, {**same, "client_id": "other"}),
             (False, {**same, "claims": {"email": "x-user"}, "allow": {"level": ["9"]}}),
@@ -324,9 +319,7 @@ async def test_session_from_another_route_does_not_block_an_allowed_user() -> No
         stop_plugin(other)
 
 
-async def test_claim_invalid_in_a_header_fails_at_login(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_claim_invalid_in_a_header_fails_at_login(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider(email="alice\n@example.com")
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).got.status == 502
@@ -365,9 +358,7 @@ async def test_provider_error_is_html_escaped() -> None:
         assert b"returned an error: &lt;b&gt;no" in back.got.body
 
 
-async def test_sessions_survive_a_provider_outage(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_sessions_survive_a_provider_outage(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         await browser.log_in(provider)
@@ -404,9 +395,7 @@ async def test_concurrent_requests_share_one_discovery_fetch() -> None:
         stop_plugin(plugin)
 
 
-async def test_issuer_mismatch_is_logged_immediately(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_issuer_mismatch_is_logged_immediately(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider()
     provider.about = {"issuer": "https://login.example.com/"}
     async with browsing(provider) as browser:
@@ -533,9 +522,7 @@ async def test_userinfo_for_another_subject_is_ignored() -> None:
             assert (await browser.ask(PAGE)).got.status in (302, 403)
 
 
-async def test_credentials_echoed_by_the_provider_are_not_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_credentials_echoed_by_the_provider_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider()
     provider.lies = 401, b'{"error": "invalid_client", "client_secret": "s+ cret-0123456789"}'
     async with browsing(provider, client_secret="s+ cret-0123456789") as browser:

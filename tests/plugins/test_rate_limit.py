@@ -198,9 +198,7 @@ def test_network_cache_is_bounded() -> None:
     module = __import__("sys").modules[type(plugin).__module__]
     by_address = plugin._key_of  # type: ignore[attr-defined]
     known = next(
-        cell.cell_contents
-        for cell in by_address.__closure__
-        if isinstance(cell.cell_contents, dict)
+        cell.cell_contents for cell in by_address.__closure__ if isinstance(cell.cell_contents, dict)
     )
     for number in range(module.NETWORKS_MAX + 10):
         assert passes(plugin, client=f"2001:db8:{number:x}::1")
@@ -283,9 +281,7 @@ def refused(plugin: Plugin[Any]) -> Outcome:
         ({"rate": "100/s", "burst": 250}, "1", '"default";q=300;w=3', None),
     ],
 )
-def test_429_includes_retry_after(
-    config: dict[str, Any], wait: str, policy: str, limit: str | None
-) -> None:
+def test_429_includes_retry_after(config: dict[str, Any], wait: str, policy: str, limit: str | None) -> None:
     bench = FakeContext()
     outcome = refused(made(bench, **config))
 

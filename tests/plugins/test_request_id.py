@@ -30,8 +30,7 @@ def test_id_formats(form: str, pattern: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("claimed", "taken"),
-    [("abc-12345", True), ("short", False), ('has"quote12', False), ("x" * 129, False)],
+    ("claimed", "taken"), [("abc-12345", True), ("short", False), ('has"quote12', False), ("x" * 129, False)]
 )
 def test_client_id_is_accepted_if_well_formed(claimed: str, taken: bool) -> None:
     sent = call(PLUGIN, f"GET /\nX-Request-ID: {claimed}", config={"accept": True}).sent

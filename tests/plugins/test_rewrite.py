@@ -52,17 +52,14 @@ def test_host_is_rewritten() -> None:
 
 
 @pytest.mark.parametrize(
-    ("to", "target"),
-    [(r"/..\1", "/u/x"), (r"/%\1", "/u/x"), (r"\1", "/u"), (r"/%00\1", "/u"), ("/ ", "/u")],
+    ("to", "target"), [(r"/..\1", "/u/x"), (r"/%\1", "/u/x"), (r"\1", "/u"), (r"/%00\1", "/u"), ("/ ", "/u")]
 )
 def test_invalid_rewritten_path_returns_400(to: str, target: str) -> None:
     outcome = call(PLUGIN, f"GET {target}", config={"match": "^/u(.*)", "to": to})
     assert outcome.got.status == 400
 
 
-SEGMENTS = st.lists(
-    st.sampled_from(["a", "api", "%61pi", "..", ".", "", "%2e%2E", "b%2Fc"]), max_size=6
-)
+SEGMENTS = st.lists(st.sampled_from(["a", "api", "%61pi", "..", ".", "", "%2e%2E", "b%2Fc"]), max_size=6)
 
 
 @given(SEGMENTS)

@@ -139,9 +139,7 @@ def test_header_session_stays_with_its_backend() -> None:
     assert name is not None
     assert "10.0.0.2" not in name
 
-    again = call(
-        PLUGIN, f"POST /mcp\nMcp-Session-Id: {name}", config={"secret": SECRET}, backends=BACKENDS
-    )
+    again = call(PLUGIN, f"POST /mcp\nMcp-Session-Id: {name}", config={"secret": SECRET}, backends=BACKENDS)
     assert again.sent is not None
     assert again.sent.preferred == "10.0.0.2:80"
     assert again.sent.headers.all("mcp-session-id") == ["5f.lb-x"]
@@ -169,9 +167,7 @@ def test_no_shared_cache_keeps_a_cookie(said: str, says: str) -> None:
     made = make(PLUGIN, {"secret": SECRET})
     got = call(made, response=f"200 OK\n{said}".rstrip()).got
     assert ", ".join(got.headers.all("cache-control")) == says
-    assert not {"surrogate-control", "cdn-cache-control"} & {
-        name.lower() for name, _ in got.headers
-    }
+    assert not {"surrogate-control", "cdn-cache-control"} & {name.lower() for name, _ in got.headers}
 
 
 PODS = tuple(f"kubernetes://shop/web 10.0.0.{number}:80" for number in (1, 2, 3))

@@ -104,8 +104,7 @@ def decoded(body: bytes) -> Any:
     def in_base64(plain: dict[str, Any]) -> dict[str, Any]:
         ids = {key: value for key, value in plain.items() if key.endswith("Id")}
         return plain | {
-            key: base64.urlsafe_b64encode(bytes.fromhex(value)).decode()
-            for key, value in ids.items()
+            key: base64.urlsafe_b64encode(bytes.fromhex(value)).decode() for key, value in ids.items()
         }
 
     plain = json.loads(body, object_hook=in_base64)

@@ -178,9 +178,7 @@ def test_a_path_that_cannot_be_opened_is_tried_again(
     assert "is writable again" in caplog.text
 
 
-def test_full_device_only_drops_lines(
-    meters: MetricsWriter, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_full_device_only_drops_lines(meters: MetricsWriter, caplog: pytest.LogCaptureFixture) -> None:
     log = open_log(meters, "/dev/full")
     for now in range(1, 11):
         log.append(record())
@@ -416,9 +414,7 @@ def test_stdout_that_is_a_socket_stays_blocking_and_open(
         ours.send(b"still open")
 
 
-def test_non_blocking_stdout_is_waited_for(
-    meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_non_blocking_stdout_is_waited_for(meters: MetricsWriter, monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096)
     os.set_blocking(writer, False)
@@ -495,9 +491,7 @@ def test_lost_lines_show_in_the_metrics() -> None:
     assert total == 1
 
 
-def test_formatting_error_does_not_recur_at_every_flush(
-    tmp_path: Path, meters: MetricsWriter
-) -> None:
+def test_formatting_error_does_not_recur_at_every_flush(tmp_path: Path, meters: MetricsWriter) -> None:
     log = open_log(meters, tmp_path / "log")
     log.append(Record())  # A record with no attributes set.
     with pytest.raises(AttributeError):

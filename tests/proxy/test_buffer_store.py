@@ -14,28 +14,13 @@ NONE = ByteCounts(0, 0)
     [
         (NONE, NONE, False, StorageTier.MEMORY),
         (ByteCounts(9, 0), ByteCounts(99, 0), False, StorageTier.MEMORY),
-        (
-            ByteCounts(10, 0),
-            ByteCounts(10, 0),
-            False,
-            StorageTier.DISK,
-        ),  # its own memory allowance is full
-        (
-            NONE,
-            ByteCounts(100, 0),
-            False,
-            StorageTier.DISK,
-        ),  # the worker's memory allowance is full
+        (ByteCounts(10, 0), ByteCounts(10, 0), False, StorageTier.DISK),  # its own memory allowance is full
+        (NONE, ByteCounts(100, 0), False, StorageTier.DISK),  # the worker's memory allowance is full
         (ByteCounts(5, 5), ByteCounts(5, 5), True, StorageTier.DISK),  # order is kept
         (ByteCounts(10, 20), ByteCounts(10, 20), True, StorageTier.NOWHERE),
         # new data must not overtake data on disk
         (ByteCounts(5, 20), ByteCounts(5, 20), True, StorageTier.NOWHERE),
-        (
-            ByteCounts(10, 5),
-            ByteCounts(10, 200),
-            True,
-            StorageTier.NOWHERE,
-        ),  # the worker's disk is full
+        (ByteCounts(10, 5), ByteCounts(10, 200), True, StorageTier.NOWHERE),  # the worker's disk is full
         (NONE, ByteCounts(100, 200), False, StorageTier.NOWHERE),
     ],
 )

@@ -21,9 +21,7 @@ def workers() -> Iterator[tuple[WriteTimes, WriteTimes]]:
     os.close(memory)
 
 
-def test_a_write_through_one_worker_is_known_to_the_other(
-    workers: tuple[WriteTimes, WriteTimes],
-) -> None:
+def test_a_write_through_one_worker_is_known_to_the_other(workers: tuple[WriteTimes, WriteTimes]) -> None:
     one, other = workers
     before = other.last
 

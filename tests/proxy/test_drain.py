@@ -44,11 +44,7 @@ def test_connections_stay_for_half_the_drain_then_close_evenly() -> None:
 
 def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> None:
     """Uses a fake clock, because a stalled machine would close all connections together."""
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        ExitStack() as stack,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
         socks = [stack.enter_context(proxy.connect()) for _ in range(12)]
         assert not any(b"Connection: close" in ask(sock) for sock in socks)
         parting = ConnectionDrainer(0.0, 1.0, 1.0)
@@ -68,11 +64,7 @@ def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> 
 
 
 def test_idle_client_stays_for_half_the_drain_if_there_is_a_successor() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         ask(sock)
         began = monotonic()
         proxy.call(lambda: proxy.listeners.drain(2.0, has_successor=True))
@@ -81,11 +73,7 @@ def test_idle_client_stays_for_half_the_drain_if_there_is_a_successor() -> None:
 
 
 def test_received_request_is_served_before_closing() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         ask(sock)
 
         def meet() -> None:
@@ -123,11 +111,7 @@ def test_connection_promised_keep_alive_serves_another_request() -> None:
 
 
 def test_http2_sends_goaway_with_the_next_response() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        connect(proxy) as client,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, connect(proxy) as client:
         client.ask()
         proxy.call(lambda: [each.drain() for each in proxy.server.clients])
         proxy.await_ticks(3)
@@ -137,11 +121,7 @@ def test_http2_sends_goaway_with_the_next_response() -> None:
 
 
 def test_request_just_before_a_stop_is_served_with_connection_close() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as old,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as old:
         ask(old)
         proxy.call(lambda: proxy.listeners.start_closing_clients(30.0))
         assert b"Connection: close" in ask(old)

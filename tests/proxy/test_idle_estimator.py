@@ -28,10 +28,7 @@ from lb.proxy.backends.idle_estimator import OBSERVATION_TTL_S, IdleTimeoutEstim
     ],
 )
 def test_idle_limit_stays_below_observed_closes(
-    closes: list[tuple[float, float]],
-    now: float,
-    allowed: float,
-    suits: tuple[float, float] | None,
+    closes: list[tuple[float, float]], now: float, allowed: float, suits: tuple[float, float] | None
 ) -> None:
     limit = IdleTimeoutEstimator()
     for idled, when in closes:

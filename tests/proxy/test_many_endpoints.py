@@ -44,7 +44,5 @@ async def test_replacing_endpoints_is_not_quadratic() -> None:
         upstream.install(Upstream("app"), endpoints(2), {}, {})
         assert Name.compared < 10 * MANY
         upstream.install(Upstream("app"), endpoints(0), {}, {})
-        assert {*upstream.endpoints_of(upstream.backend_keys)} == {*first}, (
-            "who left and is back is known"
-        )
+        assert {*upstream.endpoints_of(upstream.backend_keys)} == {*first}, "who left and is back is known"
         meters.close()

@@ -56,10 +56,7 @@ def test_recent_client_rate_is_not_diluted_by_idle_time(in_lines: bool) -> None:
     batch = [named(1, ended=997.0, client_address="192.0.2.66")] * 30
     recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
-    told = {
-        each["client"]: each["requests_per_s"]
-        for each in json.loads(recent.top_clients_json(998.0))
-    }
+    told = {each["client"]: each["requests_per_s"] for each in json.loads(recent.top_clients_json(998.0))}
     assert told == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
 
 
@@ -82,13 +79,7 @@ def test_clients_are_sorted_by_request_rate(in_lines: bool) -> None:
         "unix:": [200],
     }
     batch = [
-        named(
-            1,
-            ended=1000.0,
-            client_address=client,
-            status=status,
-            target=b'/"client":"x","status":5',
-        )
+        named(1, ended=1000.0, client_address=client, status=status, target=b'/"client":"x","status":5')
         for client, statuses in asked.items()
         for status in statuses
     ]

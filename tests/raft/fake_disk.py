@@ -283,11 +283,7 @@ class FakeDisk:
     @property
     def used(self) -> int:
         """Bytes used by files."""
-        return sum(
-            len(c.written)
-            for directory in self.directories.values()
-            for c in directory.seen.values()
-        )
+        return sum(len(c.written) for directory in self.directories.values() for c in directory.seen.values())
 
     # --- Shared helpers -----------------------------------------------------------------------
 

@@ -84,12 +84,7 @@ class Group:
         member = self.members[number]
         member.state = member.log.snapshot_data().decode().splitlines()
         member.node = Node(
-            member.config,
-            member.log,
-            member.hard,
-            member.conf,
-            member.log.snapshot_meta().index,
-            member.rng,
+            member.config, member.log, member.hard, member.conf, member.log.snapshot_meta().index, member.rng
         )
         self._act(member)
 

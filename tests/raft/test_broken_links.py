@@ -29,9 +29,7 @@ def subsets(links: Iterable[Links]) -> Iterator[set[tuple[int, int]]]:
 def has_hub(size: int, cuts: set[tuple[int, int]]) -> bool:
     """Return whether some member has two-way links to a quorum, counting itself."""
     members = range(1, size + 1)
-    ways = {
-        one: sum(not cuts & {(one, other), (other, one)} for other in members) for one in members
-    }
+    ways = {one: sum(not cuts & {(one, other), (other, one)} for other in members) for one in members}
     return max(ways.values()) >= QUORUMS[size]
 
 
@@ -54,9 +52,7 @@ BOTH_WAYS_OF_FIVE = list(subsets((pair, pair[::-1]) for pair in combinations((1,
 
 @pytest.mark.parametrize("rule", ["raft", "paxos"])
 @pytest.mark.parametrize(
-    ("size", "networks"),
-    [(3, ONE_WAY_OF_THREE), (5, BOTH_WAYS_OF_FIVE[::16])],
-    ids=["three", "five"],
+    ("size", "networks"), [(3, ONE_WAY_OF_THREE), (5, BOTH_WAYS_OF_FIVE[::16])], ids=["three", "five"]
 )
 def test_writes_commit_despite_broken_links(
     rule: str, size: int, networks: list[set[tuple[int, int]]]

@@ -7,15 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.raft.codec import MESSAGE_BYTES_MAX, NUMBER_MAX, BadMessageError, decode, encode
-from lb.raft.messages import (
-    ConfState,
-    Entry,
-    EntryKind,
-    Message,
-    MessageType,
-    SnapChunk,
-    SnapMeta,
-)
+from lb.raft.messages import ConfState, Entry, EntryKind, Message, MessageType, SnapChunk, SnapMeta
 
 numbers = st.integers(0, NUMBER_MAX)
 members = st.frozensets(st.integers(1, NUMBER_MAX), max_size=5)
@@ -64,9 +56,7 @@ def test_truncated_or_extended_message_is_refused(message: Message, data: st.Dat
 
 
 @given(messages(), st.data())
-def test_changed_bytes_decode_differently_or_are_refused(
-    message: Message, data: st.DataObject
-) -> None:
+def test_changed_bytes_decode_differently_or_are_refused(message: Message, data: st.DataObject) -> None:
     changed = bytearray(encode(message))
     changed[data.draw(st.integers(0, len(changed) - 1))] ^= data.draw(st.integers(1, 255))
     try:

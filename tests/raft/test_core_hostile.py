@@ -8,16 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.raft.log import MemoryLog
-from lb.raft.messages import (
-    ConfState,
-    Entry,
-    EntryKind,
-    HardState,
-    Message,
-    MessageType,
-    SnapChunk,
-    SnapMeta,
-)
+from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType, SnapChunk, SnapMeta
 from lb.raft.node import Config, Node
 
 CONF = ConfState(frozenset({1, 2, 3}))

@@ -34,9 +34,7 @@ from lb.raft.read_index import ReadIndexQueue, ReadRequest
 
 
 def entries(terms: str, start: int = 1) -> tuple[Entry, ...]:
-    return tuple(
-        Entry(index, int(term), EntryKind.NORMAL, b"x") for index, term in enumerate(terms, start)
-    )
+    return tuple(Entry(index, int(term), EntryKind.NORMAL, b"x") for index, term in enumerate(terms, start))
 
 
 def conf(voters: str, learners: str = "") -> ConfState:
@@ -126,12 +124,7 @@ def test_pages_have_at_least_one_entry_and_cross_from_disk_to_tail() -> None:
     log.append(entries("11", start=3))
     size = entries("1")[0].size
 
-    assert [len(log.entries(1, 5, limit)) for limit in (0, size, 2 * size, 3 * size)] == [
-        1,
-        1,
-        2,
-        3,
-    ]
+    assert [len(log.entries(1, 5, limit)) for limit in (0, size, 2 * size, 3 * size)] == [1, 1, 2, 3]
     assert not log.entries(5, 5, 1000)
 
 
@@ -169,9 +162,13 @@ def test_last_possible_matching_index_is_found(
 def test_a_candidate_needs_the_later_term_or_then_the_longer_log() -> None:
     log = Log(MemoryLog(entries("122")))
 
-    assert [
-        log.is_up_to_date(index, term) for index, term in ((3, 2), (4, 2), (1, 3), (2, 2), (9, 1))
-    ] == [True, True, True, False, False]
+    assert [log.is_up_to_date(index, term) for index, term in ((3, 2), (4, 2), (1, 3), (2, 2), (9, 1))] == [
+        True,
+        True,
+        True,
+        False,
+        False,
+    ]
 
 
 # --- Progress ---------------------------------------------------------------------------------
@@ -267,11 +264,7 @@ def test_membership_follows_the_log_after_truncation() -> None:
     members.append((Entry(3, 1, EntryKind.CONF, add), Entry(5, 1, EntryKind.CONF, promote)))
 
     assert (members.active, members.last_change_index) == (conf("1234"), 5)
-    assert [members.conf_at(index) for index in (2, 3, 9)] == [
-        conf("123"),
-        conf("123", "4"),
-        conf("1234"),
-    ]
+    assert [members.conf_at(index) for index in (2, 3, 9)] == [conf("123"), conf("123", "4"), conf("1234")]
     members.truncate_from(5)
     assert members.active == conf("123", "4")
     members.truncate_from(1)

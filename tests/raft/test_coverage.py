@@ -52,8 +52,6 @@ def test_covering_test_exists_and_cites_its_number(number: str, place: str) -> N
 
 
 def test_every_transcript_has_its_row() -> None:
-    transcripts = {
-        path.relative_to(ROOT).as_posix() for path in (ROOT / "tests/raft").glob("*.txt")
-    }
+    transcripts = {path.relative_to(ROOT).as_posix() for path in (ROOT / "tests/raft").glob("*.txt")}
 
     assert transcripts == {place for _, place in PLACES if place.endswith(".txt")}

@@ -53,9 +53,7 @@ def terms_until_leader(seed: int) -> int:
         group.start(number)
     for _ in range(100):
         group.run(5)
-        leaders = [
-            member.up.term for member in group.members.values() if member.up.role is Role.LEADER
-        ]
+        leaders = [member.up.term for member in group.members.values() if member.up.role is Role.LEADER]
         if leaders:
             return max(leaders)
     raise AssertionError(f"seed {seed}: no leader in 50 election timeouts")

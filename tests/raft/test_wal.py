@@ -54,9 +54,7 @@ RECORDS = st.one_of(
     st.builds(HardState, NUMBERS, NUMBERS, NUMBERS),
     st.builds(Entry, NUMBERS, NUMBERS, st.sampled_from(list(EntryKind)), st.binary(max_size=600)),
     st.builds(
-        SnapshotMark,
-        st.builds(SnapMeta, NUMBERS, NUMBERS, st.builds(ConfState, IDS, IDS)),
-        st.booleans(),
+        SnapshotMark, st.builds(SnapMeta, NUMBERS, NUMBERS, st.builds(ConfState, IDS, IDS)), st.booleans()
     ),
 )
 
@@ -157,10 +155,7 @@ def test_last_frame_with_unwritten_sectors_is_discarded(data: bytes) -> None:
     assert len(sectors) == 5
     for written in product([False, True], repeat=len(sectors)):
         disk = three_frames(data)
-        kept = [
-            sector if there else bytes(SECTOR)
-            for sector, there in zip(sectors, written, strict=True)
-        ]
+        kept = [sector if there else bytes(SECTOR) for sector, there in zip(sectors, written, strict=True)]
         disk.put(name, disk.read(name)[: last.offset] + b"".join(kept) + bytes(2048))
 
         recovered = reopened(disk)

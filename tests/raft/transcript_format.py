@@ -190,9 +190,7 @@ def parse_message(words: Sequence[str]) -> Message:
     kind = TYPES[name]
     chunk = None
     if kind is MessageType.SNAPSHOT:
-        conf = ConfState(
-            parse_set(fields.get("voters", "1,2,3")), parse_set(fields.get("learners", ""))
-        )
+        conf = ConfState(parse_set(fields.get("voters", "1,2,3")), parse_set(fields.get("learners", "")))
         chunk = whole_snapshot(SnapMeta(log_index, log_term, conf))
     return Message(
         kind,

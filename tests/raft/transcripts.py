@@ -90,10 +90,7 @@ def write_blocks(blocks: list[Block]) -> str:
 def play(blocks: list[Block]) -> list[Block]:
     """Run the blocks and return them with their actual outcomes."""
     script = Script()
-    return [
-        Block(block.before, block.commands, script.run(block.commands), block.line)
-        for block in blocks
-    ]
+    return [Block(block.before, block.commands, script.run(block.commands), block.line) for block in blocks]
 
 
 class Script:

@@ -91,20 +91,14 @@ def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR091
 def largest(kind: type) -> Any:
     """Return a value with every field set to a non-default value."""
     hints = get_type_hints(kind, include_extras=True)
-    return kind(
-        **{each.name: sample(hints[each.name], each.name, each.default) for each in fields(kind)}
-    )
+    return kind(**{each.name: sample(hints[each.name], each.name, each.default) for each in fields(kind)})
 
 
 def defaults(kind: type) -> dict[str, Any]:
     """Return the defaults of a class, in their plain forms."""
     value = largest(kind)
     given = {each.name: getattr(value, each.name) for each in fields(kind)}
-    bare = {
-        each.name
-        for each in fields(kind)
-        if (each.default, each.default_factory) == (MISSING, MISSING)
-    }
+    bare = {each.name for each in fields(kind) if (each.default, each.default_factory) == (MISSING, MISSING)}
     plain = to_full_dict(kind(**{name: given[name] for name in bare}))
     return {name: each for name, each in plain.items() if name not in bare}
 

@@ -47,8 +47,7 @@ from registry.harness import (
 
 
 @pytest.mark.parametrize(
-    "address",
-    ["127.0.0.1:80", "[::1]:8080", "app.internal:1", "a_b.c-d:65535", "unix:/run/a b.sock"],
+    "address", ["127.0.0.1:80", "[::1]:8080", "app.internal:1", "a_b.c-d:65535", "unix:/run/a b.sock"]
 )
 def test_valid_addresses_are_accepted(address: str) -> None:
     registry = apply_accepted(with_backends(A), put(address))
@@ -66,10 +65,7 @@ def test_valid_addresses_are_accepted(address: str) -> None:
     ],
 )  # fmt: skip
 def test_invalid_address_is_refused(address: str) -> None:
-    assert (
-        refusal_code(with_backends(A), put("x", BackendFields(address=address)))
-        is RefusalCode.INVALID
-    )
+    assert refusal_code(with_backends(A), put("x", BackendFields(address=address))) is RefusalCode.INVALID
 
 
 def test_service_names_are_accepted_as_addresses() -> None:
@@ -136,18 +132,14 @@ def test_size_limits_are_enforced() -> None:
 
     some = BackendFields(labels={f"a{n}": "" for n in range(LABELS_MAX)})
     registry = apply_accepted(with_backends(A), patch(A, some))
-    assert (
-        refusal_code(registry, patch(A, BackendFields(labels={"more": ""}))) is RefusalCode.TOO_MANY
-    )
+    assert refusal_code(registry, patch(A, BackendFields(labels={"more": ""}))) is RefusalCode.TOO_MANY
 
 
 # --- Determinism ------------------------------------------------------------------------------
 
 
 def test_state_hash_differs_for_different_states() -> None:
-    registry = apply_accepted(
-        with_backends(A, B), patch(A, BackendFields(weight=2), idempotency_key="k1")
-    )
+    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=2), idempotency_key="k1"))
     others = [
         replace(registry, id="1" * 32),
         replace(registry, revision=7),

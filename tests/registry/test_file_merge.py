@@ -28,18 +28,7 @@ from lb.registry import (
     backends_by_key,
 )
 from lb.registry.values import PAST_VIEWS_MAX
-from registry.harness import (
-    BASE,
-    A,
-    C,
-    app,
-    apply_accepted,
-    patch,
-    put,
-    refusal_code,
-    remove,
-    run,
-)
+from registry.harness import BASE, A, C, app, apply_accepted, patch, put, refusal_code, remove, run
 
 NEW = Registry("0" * 32)
 
@@ -75,9 +64,7 @@ def view(registry: Registry) -> str:
 
 
 def written(backends: Mapping[str, Any]) -> str:
-    return " ".join(
-        f"{key}={each.weight}{'+' * each.backup}" for key, each in sorted(backends.items())
-    )
+    return " ".join(f"{key}={each.weight}{'+' * each.backup}" for key, each in sorted(backends.items()))
 
 
 # --- The first file ---------------------------------------------------------------------------
@@ -87,10 +74,7 @@ def test_a_new_upstream_is_taken_from_the_file() -> None:
     registry, reply = run(NEW, file(None, "a=1 b=3+"))
 
     assert reply.outcome is Outcome.CREATED
-    assert [(change.key, change.what) for change in reply.changes] == [
-        ("a", "added"),
-        ("b", "added"),
-    ]
+    assert [(change.key, change.what) for change in reply.changes] == [("a", "added"), ("b", "added")]
     assert holds(registry) == view(registry) == "a=1 b=3+"
     assert {each.source for each in app(registry).backends.values()} == {Source.FILE}
 
@@ -174,9 +158,7 @@ def test_change_applies_once_when_several_instances_report_it() -> None:
 def test_crash_between_commit_and_saving_state_is_harmless() -> None:
     """The change is proposed again and recognized as already applied."""
     change = file("a b", "a=5")
-    registry = apply_accepted(
-        NEW, file(None, "a b"), change, patch("a", BackendFields(state=State.ACTIVE))
-    )
+    registry = apply_accepted(NEW, file(None, "a b"), change, patch("a", BackendFields(state=State.ACTIVE)))
 
     after, _ = run(registry, change)
 
@@ -185,9 +167,7 @@ def test_crash_between_commit_and_saving_state_is_harmless() -> None:
 
 def test_a_late_file_undoes_nothing() -> None:
     """The other instances are two edits ahead when this one reads the first edit."""
-    registry = apply_accepted(
-        NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b c")
-    )
+    registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b c"))
 
     after, reply = run(registry, file("a b", "a=2 b"))
     assert (after, reply.stale) == (registry, ())
@@ -220,9 +200,7 @@ def test_going_back_to_an_old_list_is_a_change_like_any_other() -> None:
     registry = apply_accepted(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a b"))
 
     assert holds(registry) == view(registry) == "a=1 b=1"
-    registry = apply_accepted(
-        registry, file("a=2 b", "a b")
-    )  # The second instance reports the same change.
+    registry = apply_accepted(registry, file("a=2 b", "a b"))  # The second instance reports the same change.
     assert holds(registry) == view(registry) == "a=1 b=1"
 
 
@@ -300,9 +278,7 @@ def test_merge_is_undone_after_several_outdated_lists() -> None:
 
 
 def test_the_file_never_writes_state() -> None:
-    registry = apply_accepted(
-        NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING)))
 
     registry = apply_accepted(registry, file("a b", "a=5 b"))
 
@@ -346,9 +322,7 @@ def test_what_was_set_through_the_api_survives_an_edit_of_something_else() -> No
 
 def test_file_may_list_a_backend_created_through_the_api() -> None:
     """The latest write sets the weight; the source is fixed at creation."""
-    registry = apply_accepted(
-        NEW, file(None, "a"), put("b", BackendFields(address="b:80", weight=7))
-    )
+    registry = apply_accepted(NEW, file(None, "a"), put("b", BackendFields(address="b:80", weight=7)))
 
     registry = apply_accepted(registry, file("a", "a b=3"))
     assert app(registry).backends["b"].weight == 3
@@ -381,9 +355,7 @@ def test_file_can_change_the_address_of_a_named_backend() -> None:
 
 
 def test_file_is_validated_on_its_result_and_refused_atomically() -> None:
-    registry = apply_accepted(
-        NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(NEW, file(None, "a b"), patch("a", BackendFields(state=State.DRAINING)))
 
     assert refusal_code(registry, file("a b", "a=7 c=0")) is RefusalCode.WOULD_EMPTY
     assert view(registry) == "a=1 b=1"
@@ -392,9 +364,7 @@ def test_file_is_validated_on_its_result_and_refused_atomically() -> None:
 
 
 def test_a_refused_file_can_be_proposed_again() -> None:
-    registry = apply_accepted(
-        NEW, file(None, "a b"), put(A), patch(A, BackendFields(state=State.DISABLED))
-    )
+    registry = apply_accepted(NEW, file(None, "a b"), put(A), patch(A, BackendFields(state=State.DISABLED)))
     again = file("a b", "")
     assert refusal_code(registry, again) is RefusalCode.WOULD_EMPTY
 
@@ -432,9 +402,7 @@ def test_new_instance_with_the_same_file_reports_no_differences() -> None:
 
 
 def test_new_instance_with_a_higher_version_is_diffed_against_the_view() -> None:
-    registry = apply_accepted(
-        NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A)
-    )
+    registry = apply_accepted(NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A))
 
     registry, reply = run(registry, file(None, "a=2 b c", version=4))
 
@@ -457,9 +425,7 @@ def test_file_version_never_decreases() -> None:
 
 
 def test_sync_sets_the_view_to_the_given_file() -> None:
-    registry = apply_accepted(
-        NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A)
-    )
+    registry = apply_accepted(NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A))
 
     registry, reply = run(registry, SyncFile(said=says("a=2 b c"), **BASE))
 
@@ -519,9 +485,7 @@ FILES = st.lists(
 
 @settings(max_examples=200)
 @given(FILES, st.lists(st.tuples(st.integers(0, 2), st.integers(1, 2), st.booleans()), max_size=12))
-def test_fleet_converges_on_the_newest_file(
-    files: list[str], steps: list[tuple[int, int, bool]]
-) -> None:
+def test_fleet_converges_on_the_newest_file(files: list[str], steps: list[tuple[int, int, bool]]) -> None:
     """
     Three instances read a series of files in order, each at its own pace, and may skip some.
 

@@ -90,9 +90,7 @@ def test_put_with_ttl_grants_a_lease() -> None:
 
 
 def test_registering_again_does_not_undo_a_drain() -> None:
-    registry = apply_accepted(
-        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING)))
 
     registry, reply = run(registry, put(keys(1)[0], BackendFields(ttl=TTL)))
 
@@ -101,9 +99,7 @@ def test_registering_again_does_not_undo_a_drain() -> None:
 
 
 def test_put_on_an_existing_backend_changes_state_if_specified() -> None:
-    registry = apply_accepted(
-        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING)))
 
     registry = apply_accepted(registry, put(keys(1)[0], BackendFields(ttl=TTL, state=State.ACTIVE)))
 
@@ -281,9 +277,7 @@ def test_last_active_backend_expires_once_another_is_added() -> None:
 
 
 def test_inactive_backend_expires_even_if_none_is_active() -> None:
-    registry = apply_accepted(
-        with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(with_leased(1, A), patch(keys(1)[0], BackendFields(state=State.DRAINING)))
     registry = apply_accepted(registry, remove(A, force=True))
 
     registry = apply_accepted(registry, expire(registry, keys(1)[0]))
@@ -292,9 +286,7 @@ def test_inactive_backend_expires_even_if_none_is_active() -> None:
 
 
 def test_expiry_keeps_the_last_active_backend_and_removes_a_drained_one() -> None:
-    registry = apply_accepted(
-        with_leased(10), patch(keys(10)[0], BackendFields(state=State.DRAINING))
-    )
+    registry = apply_accepted(with_leased(10), patch(keys(10)[0], BackendFields(state=State.DRAINING)))
     registry = apply_accepted(
         registry, *(patch(k, BackendFields(weight=0), force=True) for k in keys(10)[2:])
     )

@@ -61,8 +61,7 @@ def test_list_of_removed_member_ids_is_limited() -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "data"),
-    [("rename", context()), ("add", b""), ("add", b"[]"), ("add", b"{}"), ("add", b"\xff")],
+    ("what", "data"), [("rename", context()), ("add", b""), ("add", b"[]"), ("add", b"{}"), ("add", b"\xff")]
 )
 def test_unreadable_membership_change_raises(what: str, data: bytes) -> None:
     with pytest.raises(UnknownCommandError):
@@ -90,9 +89,7 @@ def test_a_registry_of_a_newer_level_is_not_read() -> None:
 
 
 def test_a_member_that_moved_is_found_at_its_new_address() -> None:
-    registry = apply_member_change(
-        Registry(id="g"), "add", 7, encode_member("a", "h:1", Actor(), 1.0)
-    )
+    registry = apply_member_change(Registry(id="g"), "add", 7, encode_member("a", "h:1", Actor(), 1.0))
     move = MoveMember(member=7, address="h:2", by=Actor(member="a"), at=2.0)
 
     after, reply = apply(registry, move)

@@ -98,26 +98,15 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     ),
     st.builds(RemoveBackend, key=KEYS, **COMMON),
     st.builds(
-        PatchUpstream,
-        edits=st.lists(st.tuples(KEYS, st.none() | FIELDS), max_size=3).map(tuple),
-        **COMMON,
+        PatchUpstream, edits=st.lists(st.tuples(KEYS, st.none() | FIELDS), max_size=3).map(tuple), **COMMON
     ),
     st.builds(
-        ApplyFile,
-        remembered=st.none() | SAID,
-        said=st.none() | SAID,
-        version=st.integers(0, 2),
-        **COMMON,
+        ApplyFile, remembered=st.none() | SAID, said=st.none() | SAID, version=st.integers(0, 2), **COMMON
     ),
     st.builds(SyncFile, said=SAID, version=st.integers(0, 2), **COMMON),
     st.builds(RemoveUpstream, named_by=st.just(()) | st.just(("a",)), **COMMON),
     st.builds(RenewLease, key=KEYS, **COMMON),
-    st.builds(
-        ExpireLeases,
-        term=st.integers(1, 2),
-        due=st.lists(DUE, max_size=4).map(tuple),
-        **ABOUT_NONE,
-    ),
+    st.builds(ExpireLeases, term=st.integers(1, 2), due=st.lists(DUE, max_size=4).map(tuple), **ABOUT_NONE),
     st.builds(RaiseFeatureLevel, level=st.integers(0, FEATURE_LEVEL), **ABOUT_NONE),
     st.builds(Restore, content=st.just({}), **ABOUT_NONE),
     st.builds(
@@ -188,9 +177,7 @@ BY_REVISION = (VoteOnRollout, EndRollout, ExpireRollout)
 CHANGES_OF_MEMBERS = st.tuples(
     st.sampled_from(["add", "promote", "remove"]),
     st.integers(1, 3),
-    st.builds(
-        encode_member, st.sampled_from(["a", "b"]), st.just(A), st.just(Actor()), st.just(1.0)
-    ),
+    st.builds(encode_member, st.sampled_from(["a", "b"]), st.just(A), st.just(Actor()), st.just(1.0)),
 )
 
 
@@ -250,9 +237,7 @@ def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("rxpu"), st.integers(0, 5), st.integers(0, 40))))
-def test_lease_lasts_its_ttl_after_the_last_acknowledgement(
-    steps: list[tuple[str, int, int]],
-) -> None:
+def test_lease_lasts_its_ttl_after_the_last_acknowledgement(steps: list[tuple[str, int, int]]) -> None:
     """Registrations, renewals, expiries and leader changes occur in any order and at any pace."""
     registry = with_backends(A)
     clocks, now, promised = LeaderTimers(), 0.0, dict[str, float]()

@@ -28,10 +28,9 @@ def test_latest_purge_of_each_scope_is_retained() -> None:
     registry = apply_accepted(Registry("g"), purge("a", "b", "a"), purge(path="/x"), purge("b"))
 
     assert remembered(registry) == [(1, "a"), (2, "/x"), (3, "b")]
-    assert remembered(apply_accepted(registry, purge("a", path="/x"))) == [
-        *remembered(registry),
-        (4, "a"),
-    ], "less than all of a is no reason to forget all of a"
+    assert remembered(apply_accepted(registry, purge("a", path="/x"))) == [*remembered(registry), (4, "a")], (
+        "less than all of a is no reason to forget all of a"
+    )
 
 
 def test_oldest_purges_are_evicted() -> None:
@@ -64,9 +63,7 @@ def test_invalid_purge_is_refused(said: PurgeCache) -> None:
 
 
 def test_tags_per_purge_are_limited() -> None:
-    assert (
-        refusal_code(Registry("g"), purge(*map(str, range(TAGS_MAX + 1)))) is RefusalCode.TOO_MANY
-    )
+    assert refusal_code(Registry("g"), purge(*map(str, range(TAGS_MAX + 1)))) is RefusalCode.TOO_MANY
 
 
 def test_restore_neither_adds_nor_removes_purges() -> None:

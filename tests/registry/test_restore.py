@@ -120,9 +120,7 @@ def test_restore_is_possible_into_an_empty_registry_of_another_group() -> None:
 def test_restore_keeps_id_members_level_and_answers() -> None:
     saved = with_backends(A)
     member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
-    later = apply_member_change(
-        apply_accepted(saved, put(B, idempotency_key="k")), "add", 7, member
-    )
+    later = apply_member_change(apply_accepted(saved, put(B, idempotency_key="k")), "add", 7, member)
 
     restored = apply_accepted(later, restore(backup(saved) | {"id": "f" * 32}))
 
@@ -163,9 +161,7 @@ def test_restore_with_an_idempotency_key_is_done_once() -> None:
 
 
 def test_restore_must_not_empty_an_upstream_without_force() -> None:
-    saved = apply_accepted(
-        with_backends(A), patch(A, BackendFields(state=State.DISABLED), force=True)
-    )
+    saved = apply_accepted(with_backends(A), patch(A, BackendFields(state=State.DISABLED), force=True))
     later = apply_accepted(saved, patch(A, BackendFields(state=State.ACTIVE)))
 
     assert refusal_code(later, restore(backup(saved))) is RefusalCode.WOULD_EMPTY
@@ -187,9 +183,7 @@ STAY = {  # Fields that a restore leaves unchanged, with reasons.
 
 def full() -> Registry:
     """Return a registry with data of every kind. Extend it when a kind is added."""
-    rolled_out = Rollout(
-        2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()}
-    )
+    rolled_out = Rollout(2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()})
     member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
     before = replace(with_backends(A), rollouts=(rolled_out,), removed=(9,))
     return apply_accepted(
@@ -232,10 +226,7 @@ def without_stamps(plain: Any) -> Any:
 
 
 def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
-    saved = apply_accepted(
-        with_backends(A),
-        SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
-    )
+    saved = apply_accepted(with_backends(A), SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0))
     fresh = replace(with_backends(A), id="f" * 32)
 
     split, reply = run(replace(saved, splits={}), restore(backup(saved)))
@@ -259,10 +250,7 @@ def test_client_blocked_after_the_backup_stays_blocked() -> None:
     saved = apply_accepted(with_backends(A), block("10.1.1.1", 2_000.0))
     later = apply_accepted(replace(saved, blocks={}), block("10.1.1.2", 2_500.0))
 
-    assert set(apply_accepted(later, restore(backup(saved), at=2_550.0)).blocks) == {
-        "10.1.1.1",
-        "10.1.1.2",
-    }
+    assert set(apply_accepted(later, restore(backup(saved), at=2_550.0)).blocks) == {"10.1.1.1", "10.1.1.2"}
     assert set(apply_accepted(later, restore(backup(saved), at=2_700.0)).blocks) == {"10.1.1.2"}
 
 
@@ -279,8 +267,7 @@ def test_two_restores_of_one_backup_never_give_the_same_revision() -> None:
 
 def test_renumbering_invalidates_all_earlier_revisions() -> None:
     before = apply_accepted(
-        with_backends(A, B),
-        SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
+        with_backends(A, B), SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0)
     )
     after = apply_accepted(before, BumpRevision(told=70, by=BY, at=2_000.0))
 
@@ -305,9 +292,7 @@ CHANGED = to_dict(ChangeStamp(BY, 1, 1.0))
 
 def spoilt(path: str, value: Any) -> Any:
     """Return a backup with the value at `path` replaced."""
-    plain: Any = backup(
-        apply_accepted(with_backends(A), put(B, BackendFields(ttl=15.0, labels={"x": "y"})))
-    )
+    plain: Any = backup(apply_accepted(with_backends(A), put(B, BackendFields(ttl=15.0, labels={"x": "y"}))))
     inner = plain
     *way, last = path.replace("backend", "upstreams/app/backends/1").split("/")
     for step in way:
@@ -358,9 +343,7 @@ def test_invalid_backup_is_refused(content: Any) -> None:
 
 
 def test_temporary_override_is_restored_and_expires() -> None:
-    saved = apply_accepted(
-        with_backends(A, B), patch(A, BackendFields(state=State.DRAINING), lasts=60.0)
-    )
+    saved = apply_accepted(with_backends(A, B), patch(A, BackendFields(state=State.DRAINING), lasts=60.0))
 
     registry = apply_accepted(with_backends(A, B), restore(backup(saved)))
 
@@ -394,10 +377,7 @@ def test_a_raised_level_takes_no_revision() -> None:
 def test_registry_wide_command_must_not_name_an_upstream(kind: Any) -> None:
     more: dict[str, Any] = {"level": 1} if kind is RaiseFeatureLevel else {"content": {}}
 
-    assert (
-        refusal_code(with_backends(A), kind(upstream="app", by=BY, at=1.0, **more))
-        is RefusalCode.INVALID
-    )
+    assert refusal_code(with_backends(A), kind(upstream="app", by=BY, at=1.0, **more)) is RefusalCode.INVALID
 
 
 # --- Stored responses -------------------------------------------------------------------------
@@ -486,9 +466,7 @@ def test_each_idempotency_key_is_stored() -> None:
 
 
 @pytest.mark.parametrize("labels", [{}, {"long": "x" * 250}])
-def test_repeated_write_returns_its_original_response(
-    labels: dict[str, str | None],
-) -> None:
+def test_repeated_write_returns_its_original_response(labels: dict[str, str | None]) -> None:
     """With a later write's ETag, the next If-Match would silently overwrite that write."""
     first_put = put(B, BackendFields(weight=2, labels=labels), idempotency_key="first")
     registry, first = run(with_backends(A), first_put)

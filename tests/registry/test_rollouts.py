@@ -115,38 +115,22 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
         ("offer a b c", RolloutStage.ACTIVE, ""),
         ("offer c b a", RolloutStage.ACTIVE, ""),  # The proposer may vote last.
         ("offer a -b", RolloutStage.ABORTED, "b: no certificate"),
-        (
-            "offer a -b c",
-            RolloutStage.ABORTED,
-            "b: no certificate",
-        ),  # One rejection aborts immediately.
+        ("offer a -b c", RolloutStage.ABORTED, "b: no certificate"),  # One rejection aborts immediately.
         ("offer a a a", RolloutStage.VOTING, ""),  # A repeated vote counts once.
         ("offer a -a b c", RolloutStage.ACTIVE, ""),  # A member's first vote counts.
         ("offer d! a b c", RolloutStage.ACTIVE, ""),  # d is not a participant.
         ("offer a b late-vote", RolloutStage.ABORTED, "c did not validate the config within 20 s"),
-        (
-            "offer a b late-vote c",
-            RolloutStage.ABORTED,
-            "c did not validate the config within 20 s",
-        ),
+        ("offer a b late-vote c", RolloutStage.ABORTED, "c did not validate the config within 20 s"),
         ("offer a b c late-vote", RolloutStage.ACTIVE, ""),  # The last vote arrived in time.
         ("offer offer! a b c", RolloutStage.ACTIVE, ""),
         ("offer rollback a b c", RolloutStage.ABORTED, "cancelled by an operator"),
         ("offer confirm!", RolloutStage.VOTING, ""),
         ("trial a b c", RolloutStage.UNCONFIRMED, ""),
-        (
-            "trial a b c late-vote",
-            RolloutStage.UNCONFIRMED,
-            "",
-        ),  # The timeout was for an earlier stage.
+        ("trial a b c late-vote", RolloutStage.UNCONFIRMED, ""),  # The timeout was for an earlier stage.
         ("trial a b c offer!", RolloutStage.UNCONFIRMED, ""),
         ("trial a b c release!", RolloutStage.UNCONFIRMED, ""),
         ("trial a b c confirm confirm unconfirmed", RolloutStage.ACTIVE, ""),
-        (
-            "trial a b c unconfirmed",
-            RolloutStage.REVERTED,
-            "the rollout was not confirmed within 60 s",
-        ),
+        ("trial a b c unconfirmed", RolloutStage.REVERTED, "the rollout was not confirmed within 60 s"),
         (
             "trial a b c unconfirmed confirm!",
             RolloutStage.REVERTED,
@@ -158,9 +142,7 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
         ("offer a b c release rollback!", RolloutStage.DETACHED, ""),
     ],
 )
-def test_vote_sequence_leads_to_the_expected_stage(
-    script: str, stage: RolloutStage, why: str
-) -> None:
+def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: RolloutStage, why: str) -> None:
     registry = play(with_backends(A), script)
     rollout = registry.rollouts[-1]
     assert (rollout.stage, rollout.why) == (stage, why)
@@ -206,9 +188,7 @@ def test_abort_reason_names_the_instance_with_different_backends() -> None:
 
 def test_proposer_must_supply_the_backend_lists() -> None:
     registry = play(with_backends(A), "offer")
-    assert (
-        refusal_code(registry, vote(registry, "a", digest=says(A).digest())) is RefusalCode.INVALID
-    )
+    assert refusal_code(registry, vote(registry, "a", digest=says(A).digest())) is RefusalCode.INVALID
 
 
 @pytest.mark.parametrize(

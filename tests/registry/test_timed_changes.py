@@ -8,14 +8,7 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import (
-    BackendEntry,
-    BackendFields,
-    EndOverrides,
-    PatchBackend,
-    RefusalCode,
-    Registry,
-)
+from lb.registry import BackendEntry, BackendFields, EndOverrides, PatchBackend, RefusalCode, Registry
 from lb.registry.timed_changes import DUE_MAX, OverrideTimers, iter_overrides
 from registry.harness import (
     A,
@@ -39,9 +32,7 @@ AT = 1_000.5  # The time at which the kit's commands are proposed.
 
 def over(registry: Registry, now: float) -> Registry:
     """Expire the overrides that a leader would expire at `now`."""
-    return apply_accepted(
-        registry, EndOverrides(by=put(A).by, at=now, due=intents_due(registry, now))
-    )
+    return apply_accepted(registry, EndOverrides(by=put(A).by, at=now, due=intents_due(registry, now)))
 
 
 def of(registry: Registry, key: str = A) -> BackendEntry:
@@ -117,9 +108,7 @@ def test_stacked_overrides_restore_the_original_values() -> None:
 
 def test_a_drain_is_not_aborted_by_another_weight() -> None:
     registry = apply_accepted(
-        with_backends(A, B),
-        patch(A, DRAINING, lasts=3_600.0),
-        patch(A, BackendFields(weight=5), lasts=60.0),
+        with_backends(A, B), patch(A, DRAINING, lasts=3_600.0), patch(A, BackendFields(weight=5), lasts=60.0)
     )
 
     assert intents_due(registry, AT + 60) == ()
@@ -130,9 +119,7 @@ def test_a_drain_is_not_aborted_by_another_weight() -> None:
 def test_overrides_expired_per_command_are_limited() -> None:
     keys = [f"h{n}:80" for n in range(DUE_MAX + 1)]
     start = with_backends(A, *keys)
-    drained = {
-        key: replace(app(start).backends[key], until=1.0, back={"weight": 2}) for key in keys
-    }
+    drained = {key: replace(app(start).backends[key], until=1.0, back={"weight": 2}) for key in keys}
     upstream = replace(app(start), backends={**app(start).backends, **drained})
     registry = replace(start, upstreams={"app": upstream})
 
@@ -150,9 +137,7 @@ def test_overrides_expired_per_command_are_limited() -> None:
         (put(A, DISABLED), State.DISABLED, 1),
     ],
 )
-def test_permanent_change_survives_expiry_of_an_override(
-    meanwhile: Any, state: State, weight: int
-) -> None:
+def test_permanent_change_survives_expiry_of_an_override(meanwhile: Any, state: State, weight: int) -> None:
     begun = patch(A, BackendFields(state=State.DRAINING, weight=3), lasts=60.0)
     registry = apply_accepted(with_backends(A, B), begun, meanwhile)
 

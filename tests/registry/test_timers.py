@@ -270,9 +270,7 @@ def test_former_leader_proposes_nothing() -> None:
     assert not leader.renew(ONE, 1.0)
 
 
-def test_expiry_batch_does_not_split_an_upstream(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_expiry_batch_does_not_split_an_upstream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clocks_module, "DUE_MAX", 1)
     leader = Leader()
     leader.register(ONE, 0.0)

@@ -69,9 +69,7 @@ def test_no_op_write_returns_the_current_revision() -> None:
 
 
 def test_an_upstream_has_the_revision_of_its_own_last_change() -> None:
-    registry = apply_accepted(
-        with_backends(A), first_file(A, upstream="web"), put(B, upstream="web")
-    )
+    registry = apply_accepted(with_backends(A), first_file(A, upstream="web"), put(B, upstream="web"))
 
     assert app(registry).revision == 1
     assert registry.upstreams["web"].revision == 3
@@ -100,9 +98,7 @@ def test_put_adds_a_backend_by_address() -> None:
 
 
 def test_put_adds_a_backend_by_name() -> None:
-    registry = apply_accepted(
-        with_backends(A), put("blue", BackendFields(address=B, state=State.DRAINING))
-    )
+    registry = apply_accepted(with_backends(A), put("blue", BackendFields(address=B, state=State.DRAINING)))
 
     backend = app(registry).backends["blue"]
     assert (backend.key, backend.address, backend.state) == ("blue", B, State.DRAINING)
@@ -165,9 +161,7 @@ def test_put_on_a_file_backend_transfers_it_to_the_api() -> None:
 
 
 def test_patch_leaves_the_source() -> None:
-    registry = apply_accepted(
-        with_backends(A, B), patch(A, BackendFields(weight=4, state=State.DISABLED))
-    )
+    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=4, state=State.DISABLED)))
 
     assert app(registry).backends[A].source is Source.FILE
 
@@ -176,9 +170,7 @@ def test_patch_leaves_the_source() -> None:
 
 
 def test_patch_changes_only_the_given_fields() -> None:
-    said = BackendFields(
-        weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING
-    )
+    said = BackendFields(weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING)
     registry = apply_accepted(with_backends(A), put("blue", replace(said, address=B)))
 
     labels = {"rack": None, "row": "2"}
@@ -219,8 +211,7 @@ def test_several_backends_change_in_one_revision() -> None:
     registry = with_backends(A, B, C)
 
     after, reply = run(
-        registry,
-        edit({A: BackendFields(state=State.DRAINING), B: None, C: BackendFields(weight=7)}),
+        registry, edit({A: BackendFields(state=State.DRAINING), B: None, C: BackendFields(weight=7)})
     )
 
     assert after.revision == 2
@@ -246,8 +237,7 @@ def test_blue_becomes_green_in_one_revision() -> None:
     )
 
     apply_accepted(
-        registry,
-        edit({A: BackendFields(state=State.DRAINING), "green": BackendFields(state=State.ACTIVE)}),
+        registry, edit({A: BackendFields(state=State.DRAINING), "green": BackendFields(state=State.ACTIVE)})
     )
 
 
@@ -329,9 +319,7 @@ def test_a_retried_write_applies_once() -> None:
 
 
 def test_the_same_key_with_another_body_is_refused() -> None:
-    registry = apply_accepted(
-        with_backends(A), patch(A, BackendFields(weight=2), idempotency_key="k1")
-    )
+    registry = apply_accepted(with_backends(A), patch(A, BackendFields(weight=2), idempotency_key="k1"))
 
     for other in (
         patch(A, BackendFields(weight=3), idempotency_key="k1"),
@@ -403,9 +391,7 @@ def registry_with_answer(registry: Registry) -> RecordedResult:
         remove(A),
         patch(A, BackendFields(state=State.DRAINING)),
         patch(A, BackendFields(state=State.DISABLED)),
-        patch(
-            A, BackendFields(weight=0)
-        ),  # Weight 0 serves only sticky traffic, and no new clients.
+        patch(A, BackendFields(weight=0)),  # Weight 0 serves only sticky traffic, and no new clients.
         put(A, BackendFields(state=State.DRAINING)),
         edit({A: None}),
         edit({A: BackendFields(state=State.DRAINING)}),
@@ -440,9 +426,7 @@ def test_a_backup_counts_as_active() -> None:
     ("share", "of", "may_drain"),
     [(0.0, 4, 3), (0.2, 5, 4), (0.21, 5, 3), (0.5, 4, 2), (0.75, 4, 1), (0.07, 100, 93), (1, 3, 0)],
 )
-def test_active_min_sets_the_fraction_that_must_stay_active(
-    share: float, of: int, may_drain: int
-) -> None:
+def test_active_min_sets_the_fraction_that_must_stay_active(share: float, of: int, may_drain: int) -> None:
     addresses = [f"10.0.0.{n}:80" for n in range(of)]
     registry = with_backends(*addresses)
     drain, more = BackendFields(state=State.DRAINING), {"active_min": share}

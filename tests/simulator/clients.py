@@ -81,14 +81,10 @@ class Client:
         self.left -= 1
         notes = self._notes
         kind, key, args = notes.think(self.number)
-        self.call = Call(
-            self.number, notes.next_number(), kind, key, self._agenda.now, args[0], args[1]
-        )
+        self.call = Call(self.number, notes.next_number(), kind, key, self._agenda.now, args[0], args[1])
         notes.history.calls.append(self.call)
         self._tried.clear()
-        self._patience = self._agenda.now + int(
-            self._plan.election * self._rng.choice((2, 6, 6, 20))
-        )
+        self._patience = self._agenda.now + int(self._plan.election * self._rng.choice((2, 6, 6, 20)))
         self._try()
 
     def _try(self) -> None:

@@ -33,15 +33,7 @@ from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutco
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry, encode_state
 from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    BackendFields,
-    ExpireLeases,
-    PutBackend,
-    RenewLease,
-    state_hash,
-)
+from lb.registry import FEATURE_LEVEL, Actor, BackendFields, ExpireLeases, PutBackend, RenewLease, state_hash
 from lb.storage.log_store import LogStore, PreallocSizes
 from lb.storage.storage_thread import StorageThread
 from lb.storage.wal import LogIdentity

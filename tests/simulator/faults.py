@@ -216,10 +216,7 @@ class Striker:
             link
             for other in self._numbers()
             if other != target.number
-            for link in (
-                self._network.link(target.number, other),
-                self._network.link(other, target.number),
-            )
+            for link in (self._network.link(target.number, other), self._network.link(other, target.number))
         ]
         for link in links:
             link.bandwidth = SLOW_BYTES

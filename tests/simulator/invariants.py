@@ -35,16 +35,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 
-from lb.raft.messages import (
-    Entry,
-    EntryKind,
-    HardState,
-    Message,
-    MessageType,
-    PersistRequest,
-    Role,
-    SnapMeta,
-)
+from lb.raft.messages import Entry, EntryKind, HardState, Message, MessageType, PersistRequest, Role, SnapMeta
 from lb.raft.state import DropReason
 from simulator.shadow import Atlas, Place, ShadowLog, ViolationError
 
@@ -212,9 +203,7 @@ class Invariants:
     def sent(self, shadow: Shadow, message: Message) -> None:
         """Check that the state that an outgoing message promises is on disk."""
         kind = message.type
-        if kind is MessageType.PRE_VOTE or (
-            kind is MessageType.PRE_VOTE_REPLY and not message.reject
-        ):
+        if kind is MessageType.PRE_VOTE or (kind is MessageType.PRE_VOTE_REPLY and not message.reject):
             return  # These carry a future term that no member has entered.
         hard = shadow.hard
         if message.term > hard.term:
@@ -245,9 +234,7 @@ class Invariants:
             raise ViolationError("no step back", f"{shadow.number}: term {shadow.term} to {term}")
         asks = node.role is Role.PRE_CANDIDATE and shadow.role is not Role.PRE_CANDIDATE
         if asks and term != shadow.term:
-            raise ViolationError(
-                "pre-votes change nothing", f"{shadow.number}: term {shadow.term} to {term}"
-            )
+            raise ViolationError("pre-votes change nothing", f"{shadow.number}: term {shadow.term} to {term}")
         shadow.role = node.role
         shadow.term = term
         if node.role is Role.LEADER:
@@ -256,9 +243,7 @@ class Invariants:
             shadow.leads = 0
             shadow.led_last = None
         if node.has_lost_entries:
-            raise ViolationError(
-                "nothing is forgotten", f"{shadow.number} has {node.state.log.last}"
-            )
+            raise ViolationError("nothing is forgotten", f"{shadow.number} has {node.state.log.last}")
         if DropReason.COMMIT_CONFLICT in node.state.drop_counts:
             raise ViolationError("one history", f"{shadow.number} is contradicted by its leader")
         stable = shadow.disk.at(node.state.log.stable)
@@ -287,9 +272,7 @@ class Invariants:
             shadow.led_last = last
         leader = self._leaders.setdefault(term, shadow.number)
         if leader != shadow.number:
-            raise ViolationError(
-                "election safety", f"{leader} and {shadow.number} lead term {term}"
-            )
+            raise ViolationError("election safety", f"{leader} and {shadow.number} lead term {term}")
         self._tally.seen["elections"] += 1
         shadow.leads = term
         shadow.led_last = last
@@ -297,8 +280,7 @@ class Invariants:
         place = self.committed[due]
         if place.index >= shadow.log.base and shadow.log.at(due) is not place:
             raise ViolationError(
-                "leader completeness",
-                f"{shadow.number} leads term {term} and lacks {place!r}",
+                "leader completeness", f"{shadow.number} leads term {term} and lacks {place!r}"
             )
 
     def _check_conf(self, shadow: Shadow, node: Node) -> None:
@@ -310,9 +292,7 @@ class Invariants:
 
     def _check_commit(self, shadow: Shadow, commit: int) -> None:
         if commit < shadow.commit:
-            raise ViolationError(
-                "no step back", f"{shadow.number}: commit {shadow.commit} to {commit}"
-            )
+            raise ViolationError("no step back", f"{shadow.number}: commit {shadow.commit} to {commit}")
         log = shadow.log
         for index in range(max(shadow.commit, log.base) + 1, commit + 1):
             place = log.at(index)
@@ -379,9 +359,7 @@ class Invariants:
             )
         shadow.applied = index
         if index > self.commit or self.committed[index].term != entry.term:
-            raise ViolationError(
-                "state machine safety", f"{shadow.number} applied {entry}, not committed"
-            )
+            raise ViolationError("state machine safety", f"{shadow.number} applied {entry}, not committed")
         self._check_mark(shadow, index, mark)
 
     def registered(self, shadow: Shadow, registry: Registry) -> None:
@@ -390,16 +368,12 @@ class Invariants:
         members = registry.members
         voters = {number for number in members if members[number].voter}
         if members.keys() != conf.members or voters != conf.voters:
-            raise ViolationError(
-                "configuration", f"{shadow.number} has {sorted(members)}, {conf} is active"
-            )
+            raise ViolationError("configuration", f"{shadow.number} has {sorted(members)}, {conf} is active")
 
     def _check_mark(self, shadow: Shadow, index: int, mark: int) -> None:
         known = self._marks.setdefault(index, mark)
         if known != mark:
-            raise ViolationError(
-                "state machine safety", f"{shadow.number} is in another state at {index}"
-            )
+            raise ViolationError("state machine safety", f"{shadow.number} is in another state at {index}")
 
     def restored(self, shadow: Shadow, index: int, mark: int) -> None:
         """Check a state machine that was restored from the snapshot at `index`."""

@@ -71,9 +71,7 @@ class Landlord:
         """Extend a lease, confirm that this member is still leader, and only then acknowledge."""
         if not self.clocks.term:
             tenant.refused(attempt, No.NOT_DONE)
-        elif self.clocks.renew_lease(
-            member.machine.registry, UPSTREAM, key, self._seconds(self._agenda.now)
-        ):
+        elif self.clocks.renew_lease(member.machine.registry, UPSTREAM, key, self._seconds(self._agenda.now)):
             member.read(tenant, attempt, key, self.clocks.term)
         else:
             tenant.must_ask(attempt, member)
@@ -214,9 +212,7 @@ class Tenant:
             self._keys += 1
             named = f"{self.number}.{self._keys}" if choice < 0.9 else None
             fields = BackendFields(ttl=TTL, weight=1 + self._keys % 2)
-            self._command = PutBackend(
-                key=self.key, fields=fields, idempotency_key=named, **self._stamp()
-            )
+            self._command = PutBackend(key=self.key, fields=fields, idempotency_key=named, **self._stamp())
         self._try()
 
     def _die(self) -> None:

@@ -140,9 +140,7 @@ class Locks:
 
     def _upgrade(self) -> None:
         """Restart a member with the new version."""
-        old = [
-            each for each in self._world.members if each.level == FEATURE_LEVEL and not each.gone
-        ]
+        old = [each for each in self._world.members if each.level == FEATURE_LEVEL and not each.gone]
         if old:
             member = self._rng.choice(old)
             member.crash()

@@ -40,11 +40,7 @@ REGISTRY_ID = "5" * 32
 SHOP, SHOP_BACKEND = "shop", "10.8.0.2:80"
 UPSTREAM = "app"
 BY_SIMULATOR = Actor(source="simulator")
-WORDS = {
-    MemberChange.ADD_LEARNER: "add",
-    MemberChange.PROMOTE: "promote",
-    MemberChange.REMOVE: "remove",
-}
+WORDS = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +112,7 @@ class Machine:
 
     def _change(self, data: bytes) -> None:
         change = decode_conf_change(data)
-        self._hold(
-            apply_member_change(self.registry, WORDS[change.kind], change.member, change.context)
-        )
+        self._hold(apply_member_change(self.registry, WORDS[change.kind], change.member, change.context))
 
     def apply(self, data: bytes, term: int) -> tuple[int, Answer] | None:
         """Apply one command; see `take`."""

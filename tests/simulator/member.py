@@ -143,20 +143,13 @@ class Member:
         self.machine = Machine.load(data) if meta.index else Machine(registry=self._founded)
         self.landlord = Landlord(self._world.plan, self._agenda)
         self.keeper = Keeper(self._world, self)
-        self._log = MemoryLog(
-            contents.entries, contents.snapshot, (contents.base, contents.base_term)
-        )
+        self._log = MemoryLog(contents.entries, contents.snapshot, (contents.base, contents.base_term))
         self._snapshot_at = meta.index
         self._world.invariants.restored(self.shadow, meta.index, self.machine.mark)
         self._boot += 1
         rng = self._world.chance(f"core {self.number}.{self._boot}")
         self.node = Node(
-            config_of(self._world.plan, self.number),
-            self._log,
-            contents.hard,
-            meta.conf,
-            meta.index,
-            rng,
+            config_of(self._world.plan, self.number), self._log, contents.hard, meta.conf, meta.index, rng
         )
         self._world.note(f"{self.number} starts: {contents.hard}, last {self._log.last}")
         self._agenda.after(self._rng.randrange(self._world.plan.tick), self._tick, self._boot)
@@ -500,9 +493,7 @@ class Member:
 
     # --- Clients ------------------------------------------------------------------------------
 
-    def write(
-        self, client: Client | Tenant | Holder | None, attempt: int, number: int, data: bytes
-    ) -> None:
+    def write(self, client: Client | Tenant | Holder | None, attempt: int, number: int, data: bytes) -> None:
         """Submit a command; see `clients.Desk`. Without a client, no response is sent."""
         if self.paused or self.node is None:
             return

@@ -51,11 +51,7 @@ OUTBOX = "lb.raft.outbox:Outbox"
 LAST, HELD, LOST = "leases last", "locks last", "a lost lock stays lost"
 CLOCKS = "lb.registry.timers:LeaderClocks"
 CLOCK = "lb.registry.timers:Clock"
-ROLLOUTS, ALL_OR_NONE, ITS_TIME = (
-    "lb.registry.rollouts",
-    "all or none",
-    "a rollout has its time",
-)
+ROLLOUTS, ALL_OR_NONE, ITS_TIME = ("lb.registry.rollouts", "all or none", "a rollout has its time")
 STAYS = (SAFETY, COMPLETE, "log matching", DURABLE, CORE)
 
 MUTANTS = (
@@ -192,20 +188,9 @@ MUTANTS = (
     Mutant(
         "a snapshot takes commit back",
         "lb.raft.follower:Following.take_piece",
-        (
-            (
-                "if meta.index <= ledger.commit or ledger.log.matches(meta.index, meta.term):",
-                "if False:",
-            ),
-        ),
+        (("if meta.index <= ledger.commit or ledger.log.matches(meta.index, meta.term):", "if False:"),),
         ("no step back", "snapshots keep what follows", CORE),
-        (
-            (
-                "lb.raft.state:Ledger.restore",
-                "assert snapshot.meta.index > self.commit",
-                "assert True",
-            ),
-        ),
+        (("lb.raft.state:Ledger.restore", "assert snapshot.meta.index > self.commit", "assert True"),),
         first=1459,
     ),
     Mutant(

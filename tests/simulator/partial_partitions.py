@@ -88,9 +88,7 @@ class Trial:
         end = self.world.agenda.now
         taken = [when for when in self._taken if when > start]
         lost = sum(
-            after - before
-            for before, after in pairwise([start, *taken, end])
-            if after - before > HICCUP
+            after - before for before, after in pairwise([start, *taken, end]) if after - before > HICCUP
         )
         gap = max((b - a for a, b in pairwise([start, *taken, end])), default=end - start)
         leaders = self.world.tally.seen["elections"] - elections

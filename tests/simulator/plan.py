@@ -197,9 +197,7 @@ def _hand_overs(seed: int, chaos: int) -> tuple[Fault, ...]:
     """For runs with locks, transfer leadership often, so that old leaders keep their timers."""
     if seed not in LOCK_SEEDS:
         return ()
-    return tuple(
-        Fault(chaos * part // 6, Strike.TRANSFER, LEADER, extra=seed + part) for part in range(1, 6)
-    )
+    return tuple(Fault(chaos * part // 6, Strike.TRANSFER, LEADER, extra=seed + part) for part in range(1, 6))
 
 
 def _constrain(seed: int, chaos: int, election: int) -> tuple[Fault, ...]:

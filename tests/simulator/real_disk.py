@@ -47,9 +47,7 @@ class RealDisk:
         assert self._storage is None
         if not self._made:
             self._made = True
-            self._storage = LogStore.create(
-                self._files, DIRECTORY, self._identity, self._conf, SIZES
-            )
+            self._storage = LogStore.create(self._files, DIRECTORY, self._identity, self._conf, SIZES)
             nothing = Snapshot(SnapMeta(0, 0, self._conf), b"")
             return Contents(HardState(), nothing, 0, 0, ())
         try:

@@ -182,11 +182,7 @@ class Rollouts:
                 by=by,
                 at=0.0,
             )
-        elif (
-            active is not None
-            and active.stage is RolloutStage.UNCONFIRMED
-            and self._rng.random() < 0.4
-        ):
+        elif active is not None and active.stage is RolloutStage.UNCONFIRMED and self._rng.random() < 0.4:
             command = EndRollout(rollout=active.id, how="confirm", by=by, at=0.0)
         elif active is not None and self._rng.random() < 0.2:
             how = self._rng.choice(("rollback", "release"))
@@ -234,11 +230,7 @@ class Rollouts:
     def _check_time(self, rollout: Rollout, now: int) -> None:
         if rollout.ended is None or rollout.ended.by.source != "rollout":
             return
-        waited = (
-            RolloutStage.VOTING
-            if rollout.stage is RolloutStage.ABORTED
-            else RolloutStage.UNCONFIRMED
-        )
+        waited = RolloutStage.VOTING if rollout.stage is RolloutStage.ABORTED else RolloutStage.UNCONFIRMED
         seconds = VOTE_TIMEOUT_S if waited is RolloutStage.VOTING else rollout.confirm_within
         since = self._since.get((rollout.id, waited), now)
         confirmed = (rollout.id, RolloutStage.ACTIVE) in self._since

@@ -58,8 +58,7 @@ class Atlas:
         if known is not None:
             if known.mark != mark:
                 raise ViolationError(
-                    "log matching",
-                    f"two logs hold {entry.term}/{entry.index} and differ there or before",
+                    "log matching", f"two logs hold {entry.term}/{entry.index} and differ there or before"
                 )
             return known
         conf = before.conf

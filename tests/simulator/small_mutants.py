@@ -140,12 +140,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
         Mutant(
             "an append from before the commit index is acknowledged to its end",
             "lb.raft.follower:Following.append",
-            (
-                (
-                    "log_index=ledger.commit)",
-                    "log_index=message.log_index + len(message.entries))",
-                ),
-            ),
+            (("log_index=ledger.commit)", "log_index=message.log_index + len(message.entries))"),),
             (),
         ),
         a_tail_that_differs_is_not_acknowledged,

@@ -66,9 +66,7 @@ class World:
         learners = frozenset(range(plan.members + 1, plan.members + plan.learners + 1))
         start = ConfState(founders, learners)
         self.invariants = Invariants(Atlas(start, apply_conf_change), self.tally)
-        self.network = Network(
-            self.agenda, plan.links, self.chance("network"), self.tally, self._arrive
-        )
+        self.network = Network(self.agenda, plan.links, self.chance("network"), self.tally, self._arrive)
         self.members: list[Member] = []
         self._by_number: dict[int, Member] = {}
         self._next_number = 1
@@ -80,9 +78,7 @@ class World:
         self.striker = Striker(self)
         notes = Notes(self.chance("clients"), self.tally)
         self.history = notes.history
-        self.clients = [
-            Client(number, plan, self, self.agenda, notes) for number in range(plan.clients)
-        ]
+        self.clients = [Client(number, plan, self, self.agenda, notes) for number in range(plan.clients)]
 
     def chance(self, name: str) -> random.Random:
         """Return a component's own random stream."""
@@ -270,16 +266,12 @@ class World:
             if member.number not in wanted:
                 continue
             if member.node is None or member.shadow.applied != self.invariants.commit:
-                return (
-                    f"{member.number} applied {member.shadow.applied} of {self.invariants.commit}"
-                )
+                return f"{member.number} applied {member.shadow.applied} of {self.invariants.commit}"
             if member.shadow.log.last is not leader.shadow.log.last:
                 return f"{member.number} ends at {member.shadow.log.last}"
         registry = leader.machine.registry
         return (
-            self.leases.missing(registry)
-            or self.locks.missing(registry)
-            or self.rollouts.missing(registry)
+            self.leases.missing(registry) or self.locks.missing(registry) or self.rollouts.missing(registry)
         )
 
     def learn_effect(self, index: int, effect: Effect | None) -> None:

@@ -126,9 +126,7 @@ def strike(scene: Scene, seconds: float) -> list[Strike]:
     return strikes
 
 
-def evaluate(
-    strikes: Sequence[Strike], failures: Sequence[Failure]
-) -> tuple[Counter[str], list[Failure]]:
+def evaluate(strikes: Sequence[Strike], failures: Sequence[Failure]) -> tuple[Counter[str], list[Failure]]:
     """Return the number of failures that each fault explains, and the unexplained failures."""
     excused: Counter[str] = Counter()
     by_strike: Counter[int] = Counter()
@@ -185,10 +183,7 @@ def main() -> int:
     troubles = [each for each in strikes if each.trouble]
     for each in troubles:
         print(f"  {each.fault.name} was not over in time: {each.trouble}")
-    grown = (
-        end.mib - start.mib > GROWN_MIB_MAX
-        or end.descriptors - start.descriptors > GROWN_DESCRIPTORS_MAX
-    )
+    grown = end.mib - start.mib > GROWN_MIB_MAX or end.descriptors - start.descriptors > GROWN_DESCRIPTORS_MAX
     lost = bool(left or bugs or grown or troubles)
     print(f"seed {given.seed}: {'lost' if lost else 'survived'}")
     return int(lost)

@@ -36,13 +36,7 @@ class Client(threading.Thread):
     """Sends a request every `pace` seconds, on a keep-alive connection or a new one."""
 
     def __init__(
-        self,
-        port: int,
-        pace: float,
-        *,
-        method: str = "GET",
-        fresh: bool = False,
-        times: bool = False,
+        self, port: int, pace: float, *, method: str = "GET", fresh: bool = False, times: bool = False
     ) -> None:
         super().__init__(name=f"{method} {'fresh' if fresh else 'kept'}")
         self.tally = Tally()

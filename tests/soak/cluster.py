@@ -54,10 +54,7 @@ class Member(Instance):
         self._place = network.places[name]
         self._slow = directory / "slow"
         here = Path(__file__).parent / "slow_disk"
-        self.environ = {
-            "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
-            "LB_SLOW_DISK": str(self._slow),
-        }
+        self.environ = {"PYTHONPATH": f"{here}{os.pathsep}{ROOT}", "LB_SLOW_DISK": str(self._slow)}
         self.data_dir.mkdir(mode=0o700)
         size = f"size={DISK_MIB}m,mode=700"
         run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))
@@ -259,9 +256,7 @@ def soak(names: str, seed: int, seconds: float) -> bool:
     """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
-        stack.callback(
-            run, "umount", "--lazy", *[str(directory / name / "state") for name in names]
-        )
+        stack.callback(run, "umount", "--lazy", *[str(directory / name / "state") for name in names])
         wires = Wires()
         stack.callback(wires.close)
         config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
@@ -281,9 +276,7 @@ def soak(names: str, seed: int, seconds: float) -> bool:
 
 def main() -> int:
     """Run the soak test and print the result. Return 1 if a check failed."""
-    parser = argparse.ArgumentParser(
-        prog="python -m soak.cluster", description="A group under fire."
-    )
+    parser = argparse.ArgumentParser(prog="python -m soak.cluster", description="A group under fire.")
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--members", type=int, choices=[len(names) for names in MEMBERS])

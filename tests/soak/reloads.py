@@ -80,9 +80,7 @@ def main() -> int:
                 each.close()
     ratio = statistics.median(ratios)
     met = ratio <= RATIO_MAX and not failed
-    print(
-        f"median x {ratio:.2f} (wanted {RATIO_MAX}), {failed} failed: {'met' if met else 'missed'}"
-    )
+    print(f"median x {ratio:.2f} (wanted {RATIO_MAX}), {failed} failed: {'met' if met else 'missed'}")
     return 0 if met else 1
 
 

@@ -80,9 +80,7 @@ LuaMapHandler "^/" {APPS}/app.lua handle
 
 
 SERVERS = (
-    Server(
-        "gunicorn sync", (0.0, 1.0), python("gunicorn", "-w2", "-b127.0.0.1:{port}", "app:wsgi")
-    ),
+    Server("gunicorn sync", (0.0, 1.0), python("gunicorn", "-w2", "-b127.0.0.1:{port}", "app:wsgi")),
     Server(
         "gunicorn gthread",
         (1.9, 3.1),  # It checks once per second.
@@ -108,9 +106,7 @@ SERVERS = (
 def running(command: Sequence[str | Path], port: int, log: Path) -> Iterator[None]:
     """Start a server, wait for its first response, and stop it on exit."""
     with open(log, "ab") as out:
-        process = subprocess.Popen(
-            command, cwd=APPS, stdin=subprocess.DEVNULL, stdout=out, stderr=out
-        )
+        process = subprocess.Popen(command, cwd=APPS, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
     try:
         until(
             lambda: ask(port, "/read/first", timeout=1).status,
@@ -246,8 +242,7 @@ def main() -> int:
             asked[server.name] = CLIENTS * len(when)
             for way, listening in zip(WAYS, ports, strict=True):
                 clients[server.name, way] = [
-                    Client(f"{way[0]}{number}{each}", listening[number], when)
-                    for each in range(CLIENTS)
+                    Client(f"{way[0]}{number}{each}", listening[number], when) for each in range(CLIENTS)
                 ]
         for each in (client for group in clients.values() for client in group):
             each.start()

@@ -65,11 +65,7 @@ def test_file_corrupted_anywhere_is_rejected() -> None:
 
 @pytest.mark.parametrize(
     ("data", "reason"),
-    [
-        (b"", "the file is empty"),
-        (b"\0" * 512, "not written by Accord"),
-        (b"{}", "not written by Accord"),
-    ],
+    [(b"", "the file is empty"), (b"\0" * 512, "not written by Accord"), (b"{}", "not written by Accord")],
 )
 def test_damage_reason_is_reported(data: bytes, reason: str) -> None:
     with pytest.raises(CorruptFileError, match=reason):
@@ -102,9 +98,7 @@ def test_data_dir_is_created_and_locked(tmp_path: Path) -> None:
     lock_data_dir(path, wait=0).release()
 
 
-def test_files_of_another_user_are_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_files_of_another_user_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after one start as root: the service user can write the directory but not this file."""
     (tmp_path / "raft").mkdir()
     may = os.access  # The tests may run as root, which passes every access check.

@@ -245,11 +245,7 @@ SAVE = LogStore.put_snapshot
 
 @pytest.mark.parametrize(
     ("method", "mistake"),
-    [
-        ("_sync", no_sync),
-        ("_sync_directory", no_directory_sync),
-        ("put_snapshot", release_first),
-    ],
+    [("_sync", no_sync), ("_sync_directory", no_directory_sync), ("put_snapshot", release_first)],
 )
 def test_sweep_detects_injected_bugs(
     method: str, mistake: Callable[..., None], monkeypatch: pytest.MonkeyPatch

@@ -255,9 +255,7 @@ print("went on")
 def test_an_error_of_a_sync_ends_the_process(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, str(tmp_path / "raft")]
     root = Path(__file__).resolve().parents[2]
-    done = subprocess.run(
-        command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE
-    )
+    done = subprocess.run(command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE)
 
     assert done.returncode == EXIT_DISK_FAILED
     assert done.stdout == ""
@@ -269,9 +267,7 @@ def test_bug_ends_the_process_without_marking_the_disk_as_failed(tmp_path: Path)
     program = PROGRAM.replace('OSError(errno.EIO, "the disk said no")', 'MemoryError("no more")')
     command = [sys.executable, "-c", program, str(tmp_path / "raft")]
     root = Path(__file__).resolve().parents[2]
-    done = subprocess.run(
-        command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE
-    )
+    done = subprocess.run(command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE)
 
     assert done.returncode not in (0, EXIT_DISK_FAILED)
     assert done.stdout == ""
@@ -418,9 +414,7 @@ def test_closing_does_not_wait_for_room() -> None:
     assert not loop.failed
 
 
-def test_free_space_is_rechecked_while_the_disk_is_full(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_free_space_is_rechecked_while_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.storage.storage_thread.SPACE_CHECK_INTERVAL_S", 0.01)
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:

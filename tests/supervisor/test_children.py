@@ -38,10 +38,7 @@ def kid(beat_at: float, *, welcomed: bool = True) -> Child:
         ([60.0], [0.0]),  # The first restart is immediate.
         ([0.1], [0.0]),  # This holds even after a short run.
         ([0.1, 0.1, 0.1, 0.1], [0.0, 0.1, 0.2, 0.4]),  # A crash loop backs off.
-        (
-            [0.1, 0.1, STABLE_UPTIME_S, 0.1],
-            [0.0, 0.1, 0.0, 0.1],
-        ),  # A stable run resets the backoff.
+        ([0.1, 0.1, STABLE_UPTIME_S, 0.1], [0.0, 0.1, 0.0, 0.1]),  # A stable run resets the backoff.
     ],
 )
 def test_restart_backoff(lives: list[float], waits: list[float]) -> None:
@@ -90,9 +87,7 @@ def test_heartbeat_timeout_starts_at_the_first_message() -> None:
     assert find_hung_children([child], speaker, 111.0) == [child]
 
 
-async def test_child_that_cannot_be_monitored_is_not_left_running(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_child_that_cannot_be_monitored_is_not_left_running(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would run alongside its replacement, and neither it nor other children would be reaped."""
     started = list[subprocess.Popen[bytes]]()
 
@@ -129,11 +124,7 @@ metadata.distributions = lambda: print("looks") or ()
 import lb.config.schema
 """
     said = subprocess.run(
-        [sys.executable, "-c", text],
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        check=True,
+        [sys.executable, "-c", text], env=child_environment(), capture_output=True, text=True, check=True
     )
 
     assert said.stdout == ""

@@ -13,8 +13,7 @@ from lb.supervisor.state import Phase
 
 
 @pytest.mark.parametrize(
-    ("phase", "said"),
-    [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])],
+    ("phase", "said"), [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])]
 )
 async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[str]) -> None:
     """Otherwise systemd would wait for the reload forever and start no other."""
@@ -42,9 +41,7 @@ async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
     """Otherwise the replacement log would be abandoned at some later restart."""
     supervisor = SimpleNamespace(controller_up=lambda: None)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
-    instance = SimpleNamespace(
-        phase=Phase.SERVING, controller=None, control_elsewhere=False, loop=loop
-    )
+    instance = SimpleNamespace(phase=Phase.SERVING, controller=None, control_elsewhere=False, loop=loop)
     control = ControllerManager(*cast(Any, (instance, None, supervisor)))
     status = EXIT_DISK_FAILED
     child: Any = SimpleNamespace(

@@ -13,12 +13,7 @@ from lb.supervisor.state import Phase
 
 @pytest.mark.parametrize(
     ("phase", "ended"),
-    [
-        (Phase.SERVING, True),
-        (Phase.GRACE, True),
-        (Phase.DRAINING, True),
-        (Phase.TAKING_OVER, False),
-    ],
+    [(Phase.SERVING, True), (Phase.GRACE, True), (Phase.DRAINING, True), (Phase.TAKING_OVER, False)],
 )
 def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
     killed = list[str]()

@@ -37,9 +37,7 @@ def test_manager_is_detected_from_the_environment(
         ("балансировщик", False),  # The kernel truncates the name in the middle of a character.
     ],
 )
-def test_manager_is_detected_from_the_parent_process_name(
-    tmp_path: Path, name: str, watched: bool
-) -> None:
+def test_manager_is_detected_from_the_parent_process_name(tmp_path: Path, name: str, watched: bool) -> None:
     # This is set by a process other than the parent.
     said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
     ask = f"from lb.supervisor.systemd import is_watched; print(is_watched({said_by_podman}))"

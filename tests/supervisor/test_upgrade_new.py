@@ -56,9 +56,7 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
 
 def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     left = list[int]()
-    instance = SimpleNamespace(
-        loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4)
-    )
+    instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4))
     instance.slots, instance.predecessor_until = [None] * 4, None
     stopping = SimpleNamespace(leave=left.append)
     control = SimpleNamespace(hand_over=lambda *_: None)

@@ -79,9 +79,7 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
     assert asyncio.run(work()) == 7
 
 
-@pytest.mark.parametrize(
-    ("step", "drains"), [(UpgradeStep.STARTING, True), (UpgradeStep.WAITING, False)]
-)
+@pytest.mark.parametrize(("step", "drains"), [(UpgradeStep.STARTING, True), (UpgradeStep.WAITING, False)])
 def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drains: bool) -> None:
     """No other upgrade starts until it exits. Its workers get time to drain first."""
     later, killed = list[Any](), list[str]()
@@ -100,9 +98,7 @@ def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drain
     assert killed == ["it"]
 
 
-async def test_trial_run_without_output_fails_the_upgrade(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_trial_run_without_output_fails_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its exit status may be lost, and would then be read as success."""
     done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
     monkeypatch.setattr("lb.supervisor.upgrade_old._run_subprocess", lambda _: done)
@@ -118,9 +114,7 @@ async def test_trial_run_without_output_fails_the_upgrade(
 
 
 @pytest.mark.parametrize("words", [[], ["reaped"]])
-def test_newest_exit_status_is_known_before_its_predecessor_exits(
-    words: list[str],
-) -> None:
+def test_newest_exit_status_is_known_before_its_predecessor_exits(words: list[str]) -> None:
     def start(_: list[str], fd: int) -> Process:
         return subprocess.Popen([sys.executable, "-c", BETWEEN, str(fd), *words], pass_fds=[fd])
 

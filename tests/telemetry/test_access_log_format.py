@@ -89,10 +89,7 @@ def test_json_has_every_field_in_order() -> None:
     [
         {},
         {"tries": [], "backend_key": "", "end": "no_backend", "status": 503},
-        {
-            "tries": [("a", 0.1, "backend_refused", ""), ("b", 0.2, "ok", "10.0.0.9:80")],
-            "connect_s": 0.05,
-        },
+        {"tries": [("a", 0.1, "backend_refused", ""), ("b", 0.2, "ok", "10.0.0.9:80")], "connect_s": 0.05},
         {"tries": [], "backend_key": "", "cache": "hit"},
         {"cache": "miss"},
         {"tries": [("shop", 0.1, "ok", "10.0.0.9:80")]},
@@ -130,9 +127,7 @@ def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
 )
 def test_line_is_independent_of_the_previous_record(change: dict[str, Any]) -> None:
     together = make_format(Settings(), "a", 1).lines([record(), record(**change), record()])
-    alone = [
-        make_format(Settings(), "a", 1).lines([each])[0] for each in (record(), record(**change))
-    ]
+    alone = [make_format(Settings(), "a", 1).lines([each])[0] for each in (record(), record(**change))]
     assert alone[0] != alone[1]
     assert together == [*alone, alone[0]]
 
@@ -156,9 +151,7 @@ def test_combined_format() -> None:
     )
     # Some log parsers (lars) skip "HTTP/2", which neither nginx nor Apache writes.
     assert '"GET /a?b=c HTTP/2.0" 200' in line_of("combined", minor=2)
-    assert line_of("combined", octets=b"", target=b"", method=b"").endswith(
-        '"- - HTTP/1.1" 200 900 "-" "-"'
-    )
+    assert line_of("combined", octets=b"", target=b"", method=b"").endswith('"- - HTTP/1.1" 200 900 "-" "-"')
 
 
 @pytest.mark.parametrize(

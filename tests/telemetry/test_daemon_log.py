@@ -46,9 +46,7 @@ def as_json(path: Path) -> None:
 def test_text_format(started: Path) -> None:
     log.warning("listener %s is closed", "web")
     log.debug("not shown")
-    pattern = (
-        r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z warning worker 1\[%d\]: listener web is closed\n"
-    )
+    pattern = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z warning worker 1\[%d\]: listener web is closed\n"
     assert re.fullmatch(pattern % os.getpid(), started.read_text())
 
 
@@ -73,10 +71,7 @@ def test_multi_line_record_is_logged_as_separate_lines(started: Path) -> None:
     as_json(started)
     log.info(lines)
     shown = [json.loads(line) for line in started.read_text().splitlines()]
-    assert [(each["message"], each["revision"]) for each in shown] == [
-        ("first", 7),
-        ("second\\nforged", 8),
-    ]
+    assert [(each["message"], each["revision"]) for each in shown] == [("first", 7), ("second\\nforged", 8)]
 
 
 def test_the_level_follows_the_configuration(started: Path) -> None:
@@ -165,9 +160,7 @@ def test_invalid_settings_are_refused(started: Path) -> None:
 
 def test_starting_twice_leaves_one_handler(started: Path) -> None:
     handler = daemon_log.start("controller")
-    assert [each for each in logging.getLogger().handlers if isinstance(each, DaemonLog)] == [
-        handler
-    ]
+    assert [each for each in logging.getLogger().handlers if isinstance(each, DaemonLog)] == [handler]
     logging.getLogger().removeHandler(handler)
     handler.close()
 

@@ -35,7 +35,5 @@ def test_each_response_is_counted_once_by_status_class_and_duration(
         meters.flush()
     kinds = Counter(kind for answers in ticks for kind, _ in answers)
     times = Counter(bisect_left(BOUNDS, seconds) for answers in ticks for _, seconds in answers)
-    assert {kind: meters.view[slots[kind]] for kind in (2, 3, 4)} == {
-        kind: kinds[kind] for kind in (2, 3, 4)
-    }
+    assert {kind: meters.view[slots[kind]] for kind in (2, 3, 4)} == {kind: kinds[kind] for kind in (2, 3, 4)}
     assert [meters.view[base + at] for at in range(SUM)] == [times[at] for at in range(SUM)]

@@ -14,9 +14,7 @@ from typing import Any
 
 import pytest
 from prometheus_client.metrics_core import Metric
-from prometheus_client.openmetrics.parser import (
-    text_string_to_metric_families as parse_openmetrics,
-)
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from lb.errors import InternalError
@@ -25,22 +23,9 @@ from lb.support.linux import create_memfd
 from lb.telemetry import metrics
 from lb.telemetry.exposition import OPENMETRICS, make_family, render_metrics, standard_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label
-from lb.telemetry.metrics import (
-    BOUNDS,
-    SUM,
-    Histogram,
-    MetricsSnapshot,
-    MetricsWriter,
-    create_memory,
-)
+from lb.telemetry.metrics import BOUNDS, SUM, Histogram, MetricsSnapshot, MetricsWriter, create_memory
 
-REQUESTS = {
-    "listener": "web",
-    "route": "api",
-    "upstream": "app",
-    "method": "GET",
-    "code": "200",
-}
+REQUESTS = {"listener": "web", "route": "api", "upstream": "app", "method": "GET", "code": "200"}
 
 
 @pytest.fixture
@@ -60,9 +45,7 @@ def parsed_as(content_type: str, body: bytes) -> dict[str, Metric]:
     return {metric.name: metric for metric in families_in(content_type, body)}
 
 
-def backend_slot(
-    meters: MetricsWriter, backend: str, code: str = "2xx", upstream: str = "app"
-) -> int:
+def backend_slot(meters: MetricsWriter, backend: str, code: str = "2xx", upstream: str = "app") -> int:
     labels = {"upstream": upstream, "backend": backend}
     return meters.counter("lb_backend_requests_total", **labels, code=code)
 
@@ -249,8 +232,7 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
         for *_, backend in present:
             meters.view[backend_slot(meters, backend)] += 1
             meters.observe(
-                meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=backend),
-                0.1,
+                meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=backend), 0.1
             )
             meters.view[meters.gauge("lb_backend_ejected", upstream="app", backend=backend)] = 1
         meters.set_live_owners(present, now)
@@ -305,9 +287,7 @@ def test_retired_series_are_limited_by_the_number_of_live_ones(memory: int) -> N
     """Previews for 100 branches came and went within minutes, and all their series were scanned."""
     meters = MetricsWriter(memory)
     for build in range(20):
-        names = set[metrics.OwnerKey]().union(
-            *(count_route(meters, f"{build}-{i}") for i in range(30))
-        )
+        names = set[metrics.OwnerKey]().union(*(count_route(meters, f"{build}-{i}") for i in range(30)))
         meters.set_live_owners(names, float(build))
         while meters.sweep(float(build)):
             pass
@@ -322,9 +302,7 @@ def test_retired_series_are_evicted_when_the_table_is_full(
     monkeypatch.setattr(metrics, "SLOTS_MAX", 400)
     meters = MetricsWriter(memory)
     for build in range(50):
-        names = set[metrics.OwnerKey]().union(
-            *(count_route(meters, f"{build}-{i}") for i in range(8))
-        )
+        names = set[metrics.OwnerKey]().union(*(count_route(meters, f"{build}-{i}") for i in range(8)))
         meters.set_live_owners(names, 0.0)
     reading = MetricsSnapshot([memory])
     assert reading.total("lb_metrics_dropped_total") == 0
@@ -344,13 +322,7 @@ def test_returning_series_is_not_evicted(memory: int, monkeypatch: pytest.Monkey
 
 def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) -> None:
     meters = MetricsWriter(memory)
-    labels = {
-        "upstream": "app",
-        "backend": "",
-        "method": "GET",
-        "code": "503",
-        "outcome": "no_backend",
-    }
+    labels = {"upstream": "app", "backend": "", "method": "GET", "code": "503", "outcome": "no_backend"}
     meters.view[meters.counter("lb_failures_total", **labels)] += 1
     living: set[metrics.OwnerKey] = {("upstream", "app")}
     for names, count in ((living, 1), (set[metrics.OwnerKey](), 0)):
@@ -359,9 +331,7 @@ def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) 
         assert MetricsSnapshot([memory]).total("lb_failures_total", upstream="app") == count
 
 
-def test_counts_from_before_an_upgrade_last_while_their_route_exists(
-    memory: int,
-) -> None:
+def test_counts_from_before_an_upgrade_last_while_their_route_exists(memory: int) -> None:
     former = metrics.create_memory()
     try:
         before, now = MetricsWriter(former), MetricsWriter(memory)
@@ -379,9 +349,7 @@ def test_counts_from_before_an_upgrade_last_while_their_route_exists(
         os.close(former)
 
 
-def test_counts_over_the_limit_are_recorded_as_dropped(
-    memory: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_counts_over_the_limit_are_recorded_as_dropped(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 40)
     meters = MetricsWriter(memory)
     slots = [backend_slot(meters, str(i)) for i in range(100)]
@@ -444,9 +412,7 @@ def test_garbage_never_crashes_the_reader_nor_the_successor(seed: int) -> None:
     meters = MetricsWriter(block)
     for i in range(50):
         meters.view[backend_slot(meters, f"10.0.0.{i}:80")] += 1
-        meters.observe(
-            meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=str(i)), 1
-        )
+        meters.observe(meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=str(i)), 1)
     used = meters.view[metrics.END] * 8
     reading = MetricsSnapshot([block])
     whole = MetricsSnapshot([block]).total("lb_backend_requests_total")
@@ -602,9 +568,7 @@ def test_a_scrape_of_a_hundred_backends_is_quick(memory: int) -> None:
     for i in range(100):
         for code in ("1xx", "2xx", "3xx", "4xx", "5xx"):
             backend_slot(meters, f"10.0.0.{i}:8080", code)
-        meters.histogram(
-            "lb_backend_first_byte_seconds", upstream="app", backend=f"10.0.0.{i}:8080"
-        )
+        meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=f"10.0.0.{i}:8080")
     reading = MetricsSnapshot([memory])
     took = []
     for _ in range(5):

@@ -39,10 +39,7 @@ backends = ["10.0.1.1:80"]
 """
 # The fields to record. Times, ports and build details depend on the machine and are omitted.
 KEPT: Final = {
-    "/v1/upstreams": (
-        "upstreams",
-        ("upstream", "address", "name", "weight", "state", "backup", "labels"),
-    ),
+    "/v1/upstreams": ("upstreams", ("upstream", "address", "name", "weight", "state", "backup", "labels")),
     "/v1/locks": ("locks", ("name", "owner", "token")),
     "/v1/splits": ("splits", ("route", "shares")),
 }
@@ -50,9 +47,7 @@ KEPT: Final = {
 
 def archives() -> list[Path]:
     """Return the archives that include a program, oldest first."""
-    return sorted(
-        HERE.glob("*.tar.xz"), key=lambda path: [*map(int, re.findall(r"\d+", path.name))]
-    )
+    return sorted(HERE.glob("*.tar.xz"), key=lambda path: [*map(int, re.findall(r"\d+", path.name))])
 
 
 def data_archives() -> list[Path]:
@@ -76,9 +71,7 @@ def seen_by(one: Daemon) -> dict[str, Any]:
         rows = one.admin(path).json()[name]
         if name == "upstreams":
             rows = [{**row, "upstream": each["name"]} for each in rows for row in each["backends"]]
-        found[path] = sorted(
-            ({field: row.get(field) for field in fields} for row in rows), key=json.dumps
-        )
+        found[path] = sorted(({field: row.get(field) for field in fields} for row in rows), key=json.dumps)
     return found
 
 

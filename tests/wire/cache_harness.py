@@ -21,10 +21,7 @@ MINUTE = b"Cache-Control: max-age=60"
 
 @contextmanager
 def caching(
-    script: Callable[[Connection, int], None] | bytes,
-    route: Route = ROUTE,
-    memory: int = 10**6,
-    **more: Any,
+    script: Callable[[Connection, int], None] | bytes, route: Route = ROUTE, memory: int = 10**6, **more: Any
 ) -> Iterator[tuple[Proxy, Origin]]:
     """Run a worker with one cached route. If `script` is bytes, it is every response."""
     script = response_script(script) if isinstance(script, bytes) else script

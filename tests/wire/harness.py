@@ -93,8 +93,7 @@ class Proxy:
             access_log=AccessLog(output=log),
         )
         self._endpoints = tuple(
-            each if isinstance(each, Endpoint) else Endpoint(each.address, each.address)
-            for each in origins
+            each if isinstance(each, Endpoint) else Endpoint(each.address, each.address) for each in origins
         )
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
@@ -104,10 +103,7 @@ class Proxy:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         asyncio.run_coroutine_threadsafe(self.listeners.drain(0.0), self._loop).result(DEADLINE_S)
         self.call(self.server.close)
@@ -137,9 +133,7 @@ class Proxy:
         loop = asyncio.get_running_loop()
         tables = create_tables(64)
         self._tables = SharedTables(tables)
-        self.server = ProxyServer(
-            loop, 0, 1, MetricsWriter(self._memory), self._rng, self._tables.table
-        )
+        self.server = ProxyServer(loop, 0, 1, MetricsWriter(self._memory), self._rng, self._tables.table)
         os.close(tables)
         self.listeners = Listeners(loop, self.server)
         self._ticks = 0
@@ -229,9 +223,7 @@ class Proxy:
         """The number of backend connections in use."""
         return int(self.call(lambda: sum(each.pool.busy_count for each in self.backends)))
 
-    def lose_client_while_connecting(
-        self, octets: bytes, meanwhile: Callable[[], Any] = bool
-    ) -> None:
+    def lose_client_while_connecting(self, octets: bytes, meanwhile: Callable[[], Any] = bool) -> None:
         """
         Send a request, and drop the client while the proxy is connecting to the backend.
 
@@ -362,9 +354,7 @@ class Connection:
         return found + end
 
 
-def response_script(
-    octets: bytes, go: threading.Event | None = None
-) -> Callable[[Connection, int], None]:
+def response_script(octets: bytes, go: threading.Event | None = None) -> Callable[[Connection, int], None]:
     """Make a keep-alive script that sends a fixed response, once `go` (if given) is set."""
 
     def script(connection: Connection, number: int) -> None:

@@ -175,9 +175,7 @@ CODINGS: Final = {
     "empty coding": te(b""),
     "folded coding": post(b"Transfer-Encoding:\r\n chunked", body=CHUNKS),
     "coding after a space": post(b"Transfer-Encoding : chunked", body=CHUNKS),
-    "coding with an underscore": post(
-        b"Transfer_Encoding: chunked", b"Content-Length: 4", body=b"body"
-    ),
+    "coding with an underscore": post(b"Transfer_Encoding: chunked", b"Content-Length: 4", body=b"body"),
 }
 BODIES: Final = {
     "chunk extension": chunked(b"4;a=b\r\nbody\r\n0\r\n\r\n"),

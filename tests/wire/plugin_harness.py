@@ -44,22 +44,16 @@ def install(
     plans = replace(
         proxy._plans,
         plugins=() if route or listener else uses,
-        listeners=tuple(
-            replace(each, plugins=uses if listener else ()) for each in proxy._plans.listeners
-        ),
+        listeners=tuple(replace(each, plugins=uses if listener else ()) for each in proxy._plans.listeners),
         routes=tuple(
-            replace(each, plugins=uses) if each.name == route else each
-            for each in proxy._plans.routes
+            replace(each, plugins=uses) if each.name == route else each for each in proxy._plans.routes
         ),
         code=tuple(
-            PluginCode(name, source_digest(source), f"{name}.py", name)
-            for name, source in sources.items()
+            PluginCode(name, source_digest(source), f"{name}.py", name) for name, source in sources.items()
         ),
     )
     by_digest = {source_digest(source): source for source in sources.values()} | dict(more or {})
-    proxy.call(
-        lambda: proxy.server.config.install(plans, None, None, None, None, by_digest),
-    )
+    proxy.call(lambda: proxy.server.config.install(plans, None, None, None, None, by_digest))
 
 
 def plugin(proxy: Proxy, name: str = "one") -> Any:

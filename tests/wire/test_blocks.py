@@ -7,16 +7,7 @@ import time
 from dataclasses import replace
 
 from lb.model import ListenerLimits
-from wire.harness import (
-    GET_CLOSE,
-    LISTENER,
-    Origin,
-    Proxy,
-    read_all,
-    response,
-    response_script,
-    until,
-)
+from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, read_all, response, response_script, until
 
 HERE = "127.0.0.0/24"
 

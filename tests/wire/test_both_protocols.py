@@ -14,15 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.model import (
-    Endpoint,
-    ListenerLimits,
-    Respond,
-    Retries,
-    Route,
-    Upstream,
-    UpstreamTimeouts,
-)
+from lb.model import Endpoint, ListenerLimits, Respond, Retries, Route, Upstream, UpstreamTimeouts
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
 from wire.peers import PATIENT, ProtocolPair, ReceivedRequest, pairs, reset_connection
 from wire.plugin_harness import plugin, proxy_with_hooks
@@ -68,10 +60,7 @@ def test_client_supplied_forwarding_headers_are_replaced(ends: ProtocolPair) -> 
 
 def test_repeated_headers_stay_separate_and_in_order(ends: ProtocolPair) -> None:
     cookies = [(b"set-cookie", b"a=1"), (b"x-y", b"1"), (b"set-cookie", b"b=2; Path=/")]
-    with (
-        ends.run_proxy(lambda asked: asked.respond(b"", *cookies)) as between,
-        between.client() as client,
-    ):
+    with ends.run_proxy(lambda asked: asked.respond(b"", *cookies)) as between, between.client() as client:
         answer = client.ask(b"/", (b"x-a", b"1"), (b"x-b", b"2"), (b"x-a", b"3"))
 
     assert [each for each in answer.lines if each in cookies] == cookies
@@ -195,10 +184,7 @@ def test_backend_connection_is_reused(ends: ProtocolPair) -> None:
 
 def test_concurrent_requests_get_their_own_responses(ends: ProtocolPair) -> None:
     """HTTP/2 uses one connection; HTTP/1.1 uses one per request."""
-    with (
-        ends.run_proxy(lambda asked: asked.respond(asked.path * 1000)) as between,
-        ExitStack() as stack,
-    ):
+    with ends.run_proxy(lambda asked: asked.respond(asked.path * 1000)) as between, ExitStack() as stack:
         count = 20 if ends.client == "h1" else 1
         clients = [between.client() for _ in range(count)] * (20 // count)
         for each in clients:
@@ -390,9 +376,7 @@ def test_plugins_are_notified_of_each_outcome(ends: ProtocolPair) -> None:
     assert sorted(found) == [("/", 200, "ok"), ("/waits", 499, "client_closed")]
 
 
-def test_access_log_has_the_same_fields_for_all_protocols(
-    ends: ProtocolPair, tmp_path: Path
-) -> None:
+def test_access_log_has_the_same_fields_for_all_protocols(ends: ProtocolPair, tmp_path: Path) -> None:
     log = tmp_path / "log"
     with ends.run_proxy(log=str(log)) as between:
         with between.client() as client:

@@ -130,9 +130,7 @@ def in_chunks(connection: Connection, number: int) -> None:
 
 
 @pytest.mark.parametrize("buffer", [MEMORY, DISK], ids=["memory", "disk"])
-@pytest.mark.parametrize(
-    "script", [response_script(response(BIG)), in_chunks], ids=["length", "chunks"]
-)
+@pytest.mark.parametrize("script", [response_script(response(BIG)), in_chunks], ids=["length", "chunks"])
 def test_buffered_download_releases_the_backend_before_it_is_read(
     buffer: Buffer, script: Callable[[Connection, int], None]
 ) -> None:
@@ -274,10 +272,7 @@ def test_100_continue_is_sent_if_the_body_cannot_be_buffered(full: Proxy) -> Non
 
 def test_http10_client_gets_no_100_continue() -> None:
     """An HTTP/1.0 client would treat a 100 as the final response (RFC 9110 10.1.1)."""
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin], upstream=buffered(MEMORY)) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin], upstream=buffered(MEMORY)) as proxy:
         answer = proxy.talk(EXPECTS.replace(b"HTTP/1.1", b"HTTP/1.0") + b"body")
         assert answer.startswith(b"HTTP/1.1 200 ")
 
@@ -293,11 +288,7 @@ def test_connection_with_a_partly_sent_request_is_not_reused() -> None:
 
     body = BIG[: 300 * KIB]
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(body)
-    with (
-        Origin(early) as origin,
-        Proxy([origin], upstream=buffered(DISK)) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(early) as origin, Proxy([origin], upstream=buffered(DISK)) as proxy, proxy.connect() as sock:
         space, late = proxy.server.worker.buffers, []
         sock.sendall(head + body[:-1])
         until(lambda: held(proxy) == len(body), "all but its last octet, and a file")

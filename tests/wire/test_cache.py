@@ -24,15 +24,7 @@ from wire.cache_harness import (
     counting_script,
     install_bundled,
 )
-from wire.harness import (
-    DEADLINE_S,
-    Connection,
-    read_all,
-    read_response,
-    response,
-    response_script,
-    until,
-)
+from wire.harness import DEADLINE_S, Connection, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install
 
 # Storing and serving responses.
@@ -66,10 +58,7 @@ def test_uncacheable_response_is_fetched_every_time(fields: list[bytes], reason:
 
 
 def test_hit_supports_conditional_range_and_head_requests() -> None:
-    with caching(response(b"0123456789", MINUTE, b'ETag: "v1"', b"Content-Type: a/b")) as (
-        proxy,
-        origin,
-    ):
+    with caching(response(b"0123456789", MINUTE, b'ETag: "v1"', b"Content-Type: a/b")) as (proxy, origin):
         ask(proxy)
         known = ask(proxy, "/", 'If-None-Match: "v1"')
         part = ask(proxy, "/", "Range: bytes=2-4")
@@ -122,17 +111,9 @@ def test_compressed_response_is_served_only_to_clients_that_accept_it() -> None:
 
 def test_page_fragments_are_cached_separately_from_the_page() -> None:
     """Applications return partial pages for these headers and usually omit them from Vary."""
-    asked = [
-        "Accept: */*",
-        "HX-Request: true",
-        "Turbo-Frame: cart",
-        "RSC: 1",
-        "Accept: application/json",
-    ]
+    asked = ["Accept: */*", "HX-Request: true", "Turbo-Frame: cart", "RSC: 1", "Accept: application/json"]
     with caching(counting_script(MINUTE)) as (proxy, _):
-        assert [body(ask(proxy, "/", who)) for who in asked * 2] == [
-            b"%d" % each for each in range(1, 6)
-        ] * 2
+        assert [body(ask(proxy, "/", who)) for who in asked * 2] == [b"%d" % each for each in range(1, 6)] * 2
 
 
 def test_expired_response_is_revalidated() -> None:
@@ -141,9 +122,7 @@ def test_expired_response_is_revalidated() -> None:
         connection.send(response(b"old", b"Cache-Control: max-age=60", b"Age: 59", b'ETag: "v1"'))
         asked = connection.request() or b""
         assert b'\r\nIf-None-Match: "v1"\r\n' in asked
-        connection.send(
-            b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=70\r\nX-New: 1\r\n\r\n"
-        )
+        connection.send(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=70\r\nX-New: 1\r\n\r\n")
         connection.request()
 
     with caching(script) as (proxy, origin):
@@ -225,10 +204,7 @@ def test_waiter_takes_over_the_fetch_if_the_leader_disconnects() -> None:
 def test_slow_client_blocks_neither_the_backend_nor_other_clients() -> None:
     text = bytes(range(256)) * 3600
     go = threading.Event()
-    with caching(response_script(response(text, MINUTE), go), memory=10**7, narrow=True) as (
-        proxy,
-        origin,
-    ):
+    with caching(response_script(response(text, MINUTE), go), memory=10**7, narrow=True) as (proxy, origin):
         with proxy.connect_slowly() as slow:
             slow.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             until(lambda: origin.requests, "its request")
@@ -487,10 +463,7 @@ def test_client_rejected_by_a_plugin_gets_no_cached_response(
 
 def test_http2_clients_get_cache_hits() -> None:
     text = b"x" * 100_000
-    with (
-        caching(response(text, MINUTE, b'ETag: "v1"')) as (proxy, origin),
-        connect(proxy) as client,
-    ):
+    with caching(response(text, MINUTE, b'ETag: "v1"')) as (proxy, origin), connect(proxy) as client:
         assert client.ask().body == client.ask().body == text
         assert client.ask(b"/", (b"range", b"bytes=0-4")).body == text[:5]
         assert client.ask(b"/", (b"if-none-match", b'"v1"')).status == 304

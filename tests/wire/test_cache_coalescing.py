@@ -105,9 +105,7 @@ def first_then_together(first: bytes, others: int, go: threading.Event) -> Calla
     ],
     ids=["truncated", "error", "not public", "too old", "partial"],
 )
-def test_waiters_that_cannot_share_a_response_go_concurrently(
-    first: bytes, leader: str, waiter: str
-) -> None:
+def test_waiters_that_cannot_share_a_response_go_concurrently(first: bytes, leader: str, waiter: str) -> None:
     go = threading.Event()
     with caching(first_then_together(first, 4, go)) as (proxy, origin), ExitStack() as stack:
         socks = [stack.enter_context(proxy.connect()) for _ in range(5)]

@@ -97,11 +97,7 @@ def fetch(proxy: Proxy, path: str, lines: list[str], *, http2: bool) -> tuple[by
     [
         (Upstream("app"), False, False),
         (Upstream("app", underscores_in_headers=True), True, True),
-        (
-            Upstream("app", underscores_in_headers=True, via=False, host_header="fixed.example"),
-            False,
-            True,
-        ),
+        (Upstream("app", underscores_in_headers=True, via=False, host_header="fixed.example"), False, True),
         (Upstream("app", protocol=HTTP2), True, False),
     ],
 )
@@ -146,9 +142,7 @@ def test_a_hit_is_what_the_backend_would_have_returned(
 def test_requests_that_differ_for_the_backend_share_no_entry_without_vary(
     first: list[str], second: list[str]
 ) -> None:
-    with caching(
-        counting_script(MINUTE), upstream=Upstream("app", underscores_in_headers=True)
-    ) as (
+    with caching(counting_script(MINUTE), upstream=Upstream("app", underscores_in_headers=True)) as (
         proxy,
         _,
     ):
@@ -175,14 +169,9 @@ def test_a_hit_ignores_a_range_that_would_not_be_forwarded() -> None:
 
 
 def test_a_new_upstream_host_gets_new_entries() -> None:
-    with caching(counting_script(MINUTE), upstream=Upstream("app", host_header="one.example")) as (
-        proxy,
-        _,
-    ):
+    with caching(counting_script(MINUTE), upstream=Upstream("app", host_header="one.example")) as (proxy, _):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
-        proxy.install(
-            replace(proxy._plans, upstreams=(Upstream("app", host_header="two.example"),))
-        )
+        proxy.install(replace(proxy._plans, upstreams=(Upstream("app", host_header="two.example"),)))
         assert body(ask(proxy)) == b"2"
 
 
@@ -192,9 +181,7 @@ def test_a_304_can_add_a_header_to_vary() -> None:
             if b"If-None-Match" in request:
                 connection.send(b"HTTP/1.1 304 Not Modified\r\nVary: X-Lang\r\n\r\n")
             else:
-                connection.send(
-                    response(b"de" if b": de" in request else b"en", MINUTE, b"ETag: 1")
-                )
+                connection.send(response(b"de" if b": de" in request else b"en", MINUTE, b"ETag: 1"))
 
     with caching(script) as (proxy, _):
         ask(proxy)

@@ -98,10 +98,7 @@ def test_response_replaced_by_a_plugin_is_the_only_one_sent() -> None:
         if res.headers.get("x-number") == "2":
             return reply(502)
     """
-    with caching(numbered(lambda to: to.send(response(b"2", STANDS_IN, b"X-Number: 2")))) as (
-        proxy,
-        _,
-    ):
+    with caching(numbered(lambda to: to.send(response(b"2", STANDS_IN, b"X-Number: 2")))) as (proxy, _):
         install(proxy, {"one": hooks})
         ask(proxy)
         age_cache(proxy, 100)

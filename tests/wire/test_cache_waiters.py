@@ -21,15 +21,7 @@ from wire.cache_harness import (
     coalesced_requests,
     counting_script,
 )
-from wire.harness import (
-    DEADLINE_S,
-    Connection,
-    read_all,
-    read_response,
-    response,
-    response_script,
-    until,
-)
+from wire.harness import DEADLINE_S, Connection, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install
 
 EACH_ANOTHER = """
@@ -142,9 +134,10 @@ def test_hit_replaced_by_a_plugin_releases_the_entry() -> None:
 def test_slow_client_with_response_buffering_blocks_no_waiters() -> None:
     text = bytes(range(256)) * 3600
     upstream = Upstream("app", buffer=Buffer(response=64 * 1024))
-    with caching(
-        response_script(response(text, MINUTE)), memory=10**7, narrow=True, upstream=upstream
-    ) as (proxy, origin):
+    with caching(response_script(response(text, MINUTE)), memory=10**7, narrow=True, upstream=upstream) as (
+        proxy,
+        origin,
+    ):
         with proxy.connect_slowly() as slow:
             slow.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             until(lambda: proxy.is_write_blocked, "a client that does not read")

@@ -44,16 +44,8 @@ def program(name: str) -> str:
 def curl(proxy: Proxy, *words: str, data: bytes = b"", scheme: str = "http") -> bytes:
     """Run curl, replacing `{url}` in the arguments with the proxy's URL."""
     url = f"{scheme}://127.0.0.1:{proxy.port}"
-    command = [
-        program("curl"),
-        "-sS",
-        "--max-time",
-        "10",
-        *(word.replace("{url}", url) for word in words),
-    ]
-    done = subprocess.run(
-        command, input=data, capture_output=True, check=False, timeout=DEADLINE_S * 2
-    )
+    command = [program("curl"), "-sS", "--max-time", "10", *(word.replace("{url}", url) for word in words)]
+    done = subprocess.run(command, input=data, capture_output=True, check=False, timeout=DEADLINE_S * 2)
     assert done.returncode == 0, (done.returncode, done.stderr)
     return done.stdout
 
@@ -203,9 +195,7 @@ def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
                    "-servername", "a.example", "-verify_return_error", "-verify_hostname",
                    "a.example", "-CAfile", str(tmp_path / "ca.pem"), version, "-ign_eof",
                    "-alpn", "http/1.1", *words]  # fmt: skip
-        done = subprocess.run(
-            command, input=asked, capture_output=True, check=True, timeout=DEADLINE_S
-        )
+        done = subprocess.run(command, input=asked, capture_output=True, check=True, timeout=DEADLINE_S)
         return done.stdout
 
     with feature_proxy(replace(LISTENER, tls=TLS)) as proxy:
@@ -271,9 +261,7 @@ def page_or_upgrade(connection: ServerConnection, request: Request) -> Response 
         return None
     body = PAGE if request.path == "/" else b"some text"
     kind = "text/html" if request.path == "/" else "text/plain"
-    headers = Headers(
-        {"Content-Length": str(len(body)), "Content-Type": kind, "Connection": "close"}
-    )
+    headers = Headers({"Content-Length": str(len(body)), "Content-Type": kind, "Connection": "close"})
     return Response(HTTPStatus.OK, "OK", headers, body)
 
 
@@ -359,11 +347,7 @@ def test_event_source_reconnects_after_a_backend_failure() -> None:
             connection.send(response(event, b"Content-Type: text/event-stream"))
 
     once = Upstream("app", retries=Retries(attempts=1))
-    with (
-        Origin(tell) as origin,
-        Proxy([origin], upstream=once) as proxy,
-        sync_playwright() as playwright,
-    ):
+    with Origin(tell) as origin, Proxy([origin], upstream=once) as proxy, sync_playwright() as playwright:
         alone = ["--no-sandbox", "--disable-gpu", "--disable-background-networking"]
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=alone)
         page = browser.new_page()

@@ -92,10 +92,7 @@ OTHER_PORT = ProxyAddresses(ENDS.source, ("198.51.100.1", 8443))
         (V2, "https"),
         (encode_proxy_header("v1", OTHER_PORT), "http"),
         (encode_proxy_header("v2", OTHER_PORT), "http"),
-        (
-            with_fields(encode_proxy_header("v2", OTHER_PORT), b"\x20\x00\x05\x01\x00\x00\x00\x00"),
-            "https",
-        ),
+        (with_fields(encode_proxy_header("v2", OTHER_PORT), b"\x20\x00\x05\x01\x00\x00\x00\x00"), "https"),
     ],
 )
 def test_scheme_is_https_if_the_front_proxy_terminated_tls(
@@ -172,10 +169,7 @@ def test_tls_starts_after_the_proxy_header(header: bytes, together: bool) -> Non
         step(tls.do_handshake)
         tls.write(CLOSE)
         assert step(lambda: tls.read(65_536)).startswith(b"HTTP/1.1 200 ")
-        assert (
-            b"\r\nX-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\n"
-            in (origin.requests[0])
-        )
+        assert b"\r\nX-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\n" in (origin.requests[0])
 
 
 def test_untrusted_peer_is_always_refused(caplog: pytest.LogCaptureFixture) -> None:
@@ -215,9 +209,7 @@ def test_invalid_proxy_header_is_refused_counted_and_logged(
 
 
 @pytest.mark.parametrize("reset", [True, False])
-def test_port_probe_is_not_counted_as_a_refusal(
-    reset: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_port_probe_is_not_counted_as_a_refusal(reset: bool, caplog: pytest.LogCaptureFixture) -> None:
     """Other load balancers probe every second; after a reset the peer address is unknown."""
 
     def look() -> None:
@@ -262,11 +254,7 @@ def test_connections_per_client_are_limited() -> None:
         answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 429 "), answer
         assert b"limits.connections_per_client is 3" in answer
-        assert (
-            refused(proxy, "connections_per_client")
-            == limit_met(proxy, "connections_per_client")
-            == 1
-        )
+        assert refused(proxy, "connections_per_client") == limit_met(proxy, "connections_per_client") == 1
         with socket.create_connection(  # Another address is another client.
             ("127.0.0.1", proxy.port), DEADLINE_S, source_address=("127.0.0.2", 0)
         ) as other:
@@ -345,10 +333,7 @@ def test_limit_counts_connections_in_the_tls_handshake() -> None:
         for _ in range(2):
             stack.enter_context(proxy.connect())  # Sends no ClientHello.
         until(lambda: proxy.clients == 2, "two of them in")
-        with (
-            proxy.connect() as raw,
-            trusting_context().wrap_socket(raw, server_hostname="a.example") as sock,
-        ):
+        with proxy.connect() as raw, trusting_context().wrap_socket(raw, server_hostname="a.example") as sock:
             assert read_all(sock).startswith(b"HTTP/1.1 429 ")
 
 
@@ -373,10 +358,7 @@ def test_total_and_per_client_limits_have_separate_metrics() -> None:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")  # Never completes.
         until(lambda: proxy.backends[0].active_requests == 1, "the first at work")
         assert proxy.talk(b"").startswith(b"HTTP/1.1 503 ")
-        assert (limit_met(proxy, "connections"), limit_met(proxy, "connections_per_client")) == (
-            1,
-            0,
-        )
+        assert (limit_met(proxy, "connections"), limit_met(proxy, "connections_per_client")) == (1, 0)
 
 
 def test_client_reset_leaks_no_limit_state() -> None:

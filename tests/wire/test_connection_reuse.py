@@ -96,9 +96,7 @@ def answering_once(connection: Connection, number: int) -> None:
         connection.sock.recv(1, socket.MSG_PEEK)
 
 
-def test_backend_that_closes_after_each_response_fails_only_one_post(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_backend_that_closes_after_each_response_fails_only_one_post(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idle_estimator, "REUSE_DELAY_S", 60.0)
     statuses = []
     with Origin(answering_once) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
@@ -237,9 +235,7 @@ def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
         assert read_response(bob)[1] == read_response(stranger)[1] == b"ok"
 
 
-def test_removed_upstream_among_many_clears_its_connection_metric(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_removed_upstream_among_many_clears_its_connection_metric(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_config, "UPSTREAMS_PER_TICK", 0)
     others = tuple(Upstream(f"other{number}") for number in range(8))
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:

@@ -80,9 +80,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dic
 
 
 @pytest.mark.parametrize("name", COLUMNS)
-def test_documented_table_matches_observed_behaviour(
-    name: str, measured: dict[str, dict[str, str]]
-) -> None:
+def test_documented_table_matches_observed_behaviour(name: str, measured: dict[str, dict[str, str]]) -> None:
     if name not in measured:
         pytest.skip(f"{name} {VERSIONS[name]} is not installed, but {version(name)}")
     rows = rows_of_page()
@@ -92,9 +90,7 @@ def test_documented_table_matches_observed_behaviour(
         # For timing-dependent outcomes, the page lists alternatives joined by "or".
         if f"`{found}`" not in rows.get(key, {}).get(name, "").split(" or ")
     }
-    assert not wrong, "\n".join(
-        f"{key}: page {page}, seen `{seen}`" for key, (page, seen) in wrong.items()
-    )
+    assert not wrong, "\n".join(f"{key}: page {page}, seen `{seen}`" for key, (page, seen) in wrong.items())
 
 
 def test_every_difference_is_explained() -> None:

@@ -100,12 +100,7 @@ def test_expect_from_an_http10_client_is_ignored() -> None:
 
 # --- Early responses are not lost to a TCP reset --------------------------------------------------
 
-REFUSALS = {
-    b"/big": b"413",
-    b"/nobody": b"403",
-    b"/../up": b"400",
-    b"/refused": b"401",
-}
+REFUSALS = {b"/big": b"413", b"/nobody": b"403", b"/../up": b"400", b"/refused": b"401"}
 
 
 @pytest.mark.parametrize("target", REFUSALS)
@@ -126,16 +121,10 @@ def test_client_that_sends_everything_before_reading_gets_the_response(target: b
         until(lambda: proxy.clients == 0, "the client forgotten")
 
 
-def test_client_that_keeps_sending_slowly_gets_the_early_response(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_client_that_keeps_sending_slowly_gets_the_early_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client reads the response only after it has sent the whole body."""
     monkeypatch.setattr(http1, "LINGER_S", 0.6)
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(b"POST /../ HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\n")
         for _ in range(6):
             sock.sendall(b"x")

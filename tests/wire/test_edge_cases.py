@@ -49,9 +49,7 @@ def hang_up(connection: Connection, number: int) -> None:
 
 
 @pytest.mark.parametrize("script", [reset, greet, hang_up])
-def test_backend_that_closes_or_sends_on_accept_causes_502(
-    script: Callable[[Connection, int], None],
-) -> None:
+def test_backend_that_closes_or_sends_on_accept_causes_502(script: Callable[[Connection, int], None]) -> None:
     """Clients waited forever if a backend closed or sent data right after accepting."""
     with Origin(script) as origin, Proxy([origin]) as proxy:
         answers = [proxy.talk(GET_CLOSE) for _ in range(10)]
@@ -170,9 +168,7 @@ def test_internal_error_while_connecting_causes_502() -> None:
 
 def test_chunked_http10_response_prevents_connection_reuse() -> None:
     """Ambiguous framing could give a client the rest of another client's response."""
-    answer = (
-        b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
-    )
+    answer = b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     with Origin(response_script(answer)) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200")
@@ -268,11 +264,7 @@ def test_in_flight_request_gets_connection_close_while_draining() -> None:
     """Clients sent their next request on a connection that a stopping worker then closed."""
     go = threading.Event()
 
-    with (
-        Origin(response_script(response(), go)) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response(), go)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         until(lambda: origin.requests, "the request at its backend")
         proxy.call(lambda: proxy.listeners.close(proxy.listener.addresses[0], 0))
@@ -284,11 +276,7 @@ def test_in_flight_request_gets_connection_close_while_draining() -> None:
 def test_clients_of_a_removed_address_get_connection_close() -> None:
     """Connections to an address that a reload had removed were never drained."""
     moved = replace(LISTENER, addresses=("127.0.0.1:1",))
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         read_response(sock)
         proxy.install(replace(proxy._plans, listeners=(moved,)))

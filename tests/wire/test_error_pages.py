@@ -30,13 +30,9 @@ def paged(
     """Run a proxy with error pages for 500 and 503. Only 503 replaces backend responses."""
     with Proxy([origin], upstream=upstream) as proxy:
         mark = source_digest(PAGE)
-        listener = replace(
-            proxy.listener, error_pages=((500, mark), (503, mark)), replace_errors=(503,)
-        )
+        listener = replace(proxy.listener, error_pages=((500, mark), (503, mark)), replace_errors=(503,))
         proxy._plans = replace(proxy._plans, listeners=(listener,))
-        proxy.call(
-            lambda: proxy.server.config.install(proxy._plans, None, None, None, None, {mark: PAGE})
-        )
+        proxy.call(lambda: proxy.server.config.install(proxy._plans, None, None, None, None, {mark: PAGE}))
         if plugins:
             install(proxy, plugins, more={mark: PAGE})
         yield proxy
@@ -61,9 +57,7 @@ def in_parts(*parts: bytes) -> Callable[[Connection, int], None]:
         (CHUNKED, b"5\r\ntrace\r\n", b"0\r\n\r\n"),
     ],
 )
-def test_page_replaces_the_error_and_the_backend_connection_is_reused(
-    parts: tuple[bytes, ...],
-) -> None:
+def test_page_replaces_the_error_and_the_backend_connection_is_reused(parts: tuple[bytes, ...]) -> None:
     with Origin(in_parts(*parts)) as origin, paged(origin) as proxy:
         with proxy.connect() as sock:
             for _ in range(2):

@@ -8,22 +8,12 @@ import sys
 import pytest
 
 from lb.model import Endpoint, Listener, ListenerTimeouts, Route
-from wire.harness import (
-    Connection,
-    Origin,
-    Proxy,
-    read_all,
-    read_response,
-    response,
-    response_script,
-)
+from wire.harness import Connection, Origin, Proxy, read_all, read_response, response, response_script
 from wire.test_failures import refused_address
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 CHUNKED = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
-EXPECTS = (
-    b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
-)
+EXPECTS = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 @pytest.mark.parametrize(
@@ -58,11 +48,7 @@ def test_error_response_can_follow_100_continue(body: bytes, status: int) -> Non
 @pytest.mark.parametrize("expects", [False, True])
 def test_small_chunked_body_is_forwarded_with_content_length(expects: bool) -> None:
     """Regression: an application that relies on CONTENT_LENGTH read nothing and returned 200."""
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(EXPECTS if expects else CHUNKED)
         if expects:
             assert sock.recv(1000) == CONTINUE
@@ -133,9 +119,7 @@ def test_proxy_sends_one_100_continue_if_the_backend_does_not() -> None:
         connection.send(CONTINUE + response(b"thanks"))
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        sock.sendall(
-            b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
-        )
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n")
         assert sock.recv(1000) == CONTINUE
         sock.sendall(b"body")
         head, body = read_response(sock)

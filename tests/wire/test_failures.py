@@ -159,11 +159,7 @@ def test_backend_crash_on_a_reused_connection_gets_no_free_retry() -> None:
         until(lambda: time.monotonic() > worked)
 
     upstream = Upstream("app", retries=Retries(attempts=1))
-    with (
-        Origin(script) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
         sock.sendall(GET)
@@ -233,9 +229,7 @@ def test_backend_disconnects_at_every_byte(reset: bool) -> None:
                 assert answer.startswith(b"HTTP/1.1 200") or not answer
                 assert len(answer.partition(b"\r\n\r\n")[2]) < 10
         until(lambda: proxy.clients == 0, "every client connection forgotten")
-    assert len(origin.requests) == head_size * 2 + 10, (
-        "retried once, unless the headers were complete"
-    )
+    assert len(origin.requests) == head_size * 2 + 10, "retried once, unless the headers were complete"
 
 
 @pytest.mark.parametrize("reset", [False, True])
@@ -275,10 +269,7 @@ def test_client_gone_mid_upload_ends_the_backend_request() -> None:
         (b"220 smtp ready\r\n\r\n", "malformed"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab", "Content-Length"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n", "malformed"),
-        (
-            b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-            "both",
-        ),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "both"),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n", "Transfer-Encoding"),
         (b"HTTP/1.1 200 OK\r\nX : 1\r\n\r\n", "malformed"),
         (b"HTTP/1.1 200 OK\r\nX: 1\n\r\n\r\n", "malformed"),
@@ -374,9 +365,7 @@ def test_body_over_the_routes_limit() -> None:
     with Origin(response_script(response())) as origin, Proxy([origin], routes=[route]) as proxy:
         answers = [
             proxy.talk(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 11\r\n\r\n" + b"x" * 11),
-            proxy.talk(
-                b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nb\r\n" + b"x" * 11
-            ),
+            proxy.talk(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nb\r\n" + b"x" * 11),
         ]
 
     for answer in answers:

@@ -34,13 +34,8 @@ GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 
 
 def test_request_and_response_are_forwarded() -> None:
-    with (
-        Origin(response_script(response(b"hello", b"X-Kept: 1"))) as origin,
-        Proxy([origin]) as proxy,
-    ):
-        answer = proxy.talk(
-            b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n"
-        )
+    with Origin(response_script(response(b"hello", b"X-Kept: 1"))) as origin, Proxy([origin]) as proxy:
+        answer = proxy.talk(b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n")
 
     head, _, body = answer.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 OK\r\nX-Kept: 1\r\nContent-Length: 5\r\nDate: ")
@@ -83,11 +78,7 @@ def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
         b"Via: 1.0 other",
     ]
     answered = response(b"ok", b"Connection: X-Gone", b"X-Gone: 1", b"Keep-Alive: timeout=9")
-    with (
-        Origin(response_script(answered)) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(b"\r\n".join(sent) + b"\r\n\r\n")
         head, _ = read_response(sock)
 
@@ -110,16 +101,12 @@ def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
 def test_identical_requests_get_their_own_client_address() -> None:
     with Origin(response_script(response(b"ok"))) as origin, Proxy([origin]) as proxy:
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
-            with socket.create_connection(
-                ("127.0.0.1", proxy.port), DEADLINE_S, (address, 0)
-            ) as sock:
+            with socket.create_connection(("127.0.0.1", proxy.port), DEADLINE_S, (address, 0)) as sock:
                 for _ in range(2):
                     sock.sendall(GET)
                     read_response(sock)
 
-    said = [
-        re.findall(rb"\r\n(?:X-Real-IP|X-Forwarded-For): (.*)\r", each) for each in origin.requests
-    ]
+    said = [re.findall(rb"\r\n(?:X-Real-IP|X-Forwarded-For): (.*)\r", each) for each in origin.requests]
     assert said == [[b"127.0.0.%d" % each] * 2 for each in (1, 1, 2, 2, 3, 3)]
 
 
@@ -176,25 +163,15 @@ def test_underscore_metadata_cannot_spoof_a_plugin_header() -> None:
         req.headers.remove("X-Login-Meta-Is-Admin")
         req.headers.set("X-Login-Meta-User-Id", "7")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hook}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hook}) as proxy:
         assert proxy.talk(b"\r\n".join(sent) + b"\r\n\r\n").startswith(b"HTTP/1.1 200 ")
 
     [request] = origin.requests
-    assert request.split(b"\r\n")[3:5] == [
-        b"X-Login-Meta-Other_Id: 1",
-        b"X-Login-Meta-User-Id: 7",
-    ]
+    assert request.split(b"\r\n")[3:5] == [b"X-Login-Meta-Other_Id: 1", b"X-Login-Meta-User-Id: 7"]
 
 
 def test_keep_alive_works_on_both_sides() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for _ in range(20):
             sock.sendall(GET)
             assert read_response(sock)[1] == b"ok"
@@ -204,11 +181,7 @@ def test_keep_alive_works_on_both_sides() -> None:
 
 
 def test_changed_headers_are_parsed_again() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for name in (b"one", b"two", b"two", b"one"):
             sock.sendall(b"GET / HTTP/1.1\r\nHost: %b.example\r\n\r\n" % name)
             read_response(sock)
@@ -247,11 +220,7 @@ def test_thousands_of_pipelined_requests_with_local_responses() -> None:
 @pytest.mark.parametrize("chunked", [False, True])
 def test_uploads(size: int, chunked: bool) -> None:
     body = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         if chunked:
             framed = b"".join(
                 b"%X;ext=1\r\n%b\r\n" % (len(piece), piece)
@@ -263,9 +232,7 @@ def test_uploads(size: int, chunked: bool) -> None:
                 + b"0\r\nX-Trailer: gone\r\n\r\n"
             )
         else:
-            sock.sendall(
-                b"POST /up HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % size + body
-            )
+            sock.sendall(b"POST /up HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % size + body)
         assert read_response(sock)[1] == b"ok"
         sock.sendall(GET)
         assert read_response(sock)[1] == b"ok"
@@ -293,10 +260,7 @@ def unchunk(data: bytes) -> bytes:
     return b"".join(pieces)
 
 
-CHUNKED = (
-    b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    b"3;x=y\r\nabc\r\n2\r\nde\r\n0\r\nT: 1\r\n\r\n"
-)
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n2\r\nde\r\n0\r\nT: 1\r\n\r\n"
 
 
 def test_chunked_response_is_rechunked() -> None:
@@ -352,11 +316,7 @@ def test_responses_without_a_body_keep_the_connection(
     method: bytes, answered: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http1, "REUSE_DELAY_S", 0.0)
-    with (
-        Origin(response_script(answered)) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for _ in range(3):
             sock.sendall(method + b" / HTTP/1.1\r\nHost: a\r\n\r\n")
             received = b""
@@ -386,9 +346,7 @@ def test_expect_and_100_continue_are_forwarded() -> None:
         connection.send(response(b"thanks"))
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        sock.sendall(
-            b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
-        )
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n")
         assert sock.recv(1000) == b"HTTP/1.1 100 Continue\r\n\r\n"
         sock.sendall(b"body")
         assert read_response(sock)[1] == b"thanks"
@@ -402,9 +360,7 @@ def test_early_response_reaches_a_sending_client() -> None:
             pass
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        sock.sendall(
-            b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\n" + b"x" * 300_000
-        )
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\n" + b"x" * 300_000)
         answer = read_all(sock)
 
     assert answer.startswith(b"HTTP/1.1 401")
@@ -422,9 +378,7 @@ def test_half_closed_client_gets_its_response() -> None:
 
 def test_absolute_form_decides_the_host() -> None:
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        proxy.talk(
-            b"GET http://real.example/p?q HTTP/1.1\r\nHost: other\r\nConnection: close\r\n\r\n"
-        )
+        proxy.talk(b"GET http://real.example/p?q HTTP/1.1\r\nHost: other\r\nConnection: close\r\n\r\n")
 
     [request] = origin.requests
     assert request.startswith(b"GET /p?q HTTP/1.1\r\n")
@@ -433,8 +387,7 @@ def test_absolute_form_decides_the_host() -> None:
 
 
 @pytest.mark.parametrize(
-    ("policy", "host"),
-    [("preserve", b"a.example"), ("backend", None), ("fixed.example", b"fixed.example")],
+    ("policy", "host"), [("preserve", b"a.example"), ("backend", None), ("fixed.example", b"fixed.example")]
 )
 def test_host_policy(policy: str, host: bytes | None) -> None:
     upstream = Upstream("app", host_header=policy)
@@ -463,14 +416,7 @@ def test_routing_and_local_responses() -> None:
             answers.append(read_response(sock))
 
     header_blocks = [head for head, _ in answers]
-    assert [head[9:12] for head in header_blocks] == [
-        b"308",
-        b"405",
-        b"404",
-        b"200",
-        b"308",
-        b"400",
-    ]
+    assert [head[9:12] for head in header_blocks] == [b"308", b"405", b"404", b"200", b"308", b"400"]
     assert b"\r\nLocation: https://new.example/" in header_blocks[0]
     assert b"\r\nAllow: POST" in header_blocks[1]
     assert b"Proxy-Status: lb-00000000; error=http_request_denied" in header_blocks[2]
@@ -580,9 +526,7 @@ def test_removing_a_trusted_proxy_affects_open_connections() -> None:
     ):
         sock.sendall(claims)
         read_response(sock)
-        proxy.install(
-            replace(proxy._plans, listeners=(replace(proxy.listener, trusted_proxies=()),))
-        )
+        proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, trusted_proxies=()),)))
         sock.sendall(claims)
         read_response(sock)
     assert [b"203.0.113.5" in each for each in origin.requests] == [True, False]

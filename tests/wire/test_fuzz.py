@@ -103,10 +103,7 @@ class FakeContext:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
             if kind is None:
@@ -300,9 +297,7 @@ good_requests = st.builds(
     st.one_of(st.binary(max_size=20), st.sampled_from(REQUESTS)),
     st.lists(st.integers(0, 50), max_size=3),
 )
-quick = settings(
-    max_examples=max(EXAMPLES, int(SOAK_S * EXAMPLES_A_SECOND)),
-)
+quick = settings(max_examples=max(EXAMPLES, int(SOAK_S * EXAMPLES_A_SECOND)))
 
 
 def test_requests_made_of_plausible_parts(tmp_path: Path) -> None:

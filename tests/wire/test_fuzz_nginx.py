@@ -169,9 +169,7 @@ def test_bodies_arrive_unchanged(tmp_path: Path) -> None:
             if number % 2:
                 data = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
             else:
-                parts = [
-                    each for each in cut(body, [rng.randrange(3000) for _ in range(3)]) if each
-                ]
+                parts = [each for each in cut(body, [rng.randrange(3000) for _ in range(3)]) if each]
                 chunks = b"".join(b"%x;a=b\r\n%b\r\n" % (len(part), part) for part in parts)
                 data = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\n\r\n"
             pieces = cut(data, [rng.randrange(4000) for _ in range(rng.randint(0, 4))])

@@ -103,12 +103,7 @@ def settle(proxy: Proxy) -> None:
 @pytest.mark.parametrize("way", ["whole", "cut", "reset"])
 def test_nothing_is_left_after_the_whole_corpus(way: str) -> None:
     corpus = [*INPUTS.values(), *REQUESTS, b"".join(REQUESTS)]
-    replies = [
-        *RESPONSES,
-        b"",
-        b"HTTP/1.1 200 OK\r\n",
-        b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nx",
-    ]
+    replies = [*RESPONSES, b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nx"]
 
     def script(connection: Connection, number: int) -> None:
         while read_request(connection) is not None:

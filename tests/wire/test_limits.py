@@ -35,9 +35,7 @@ def request(line: bytes = b"GET / HTTP/1.1", *fields: bytes, body: bytes = b"") 
          request(b"POST / HTTP/1.1", b"Transfer-Encoding: chunked", body=b"b\r\n" + b"x" * 11)),
     ],
 )  # fmt: skip
-def test_a_request_over_a_limit(
-    limit: str, status: int, end: str, octets: bytes, tmp_path: Path
-) -> None:
+def test_a_request_over_a_limit(limit: str, status: int, end: str, octets: bytes, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     listener = replace(LISTENER, limits=LIMITS)
     with (
@@ -66,9 +64,7 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
             answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 503 ")
         assert b"listener.web.limits.connections" in answer
-        assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit") == {
-            ("connections",): 1
-        }
+        assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit") == {("connections",): 1}
         refused = proxy.reading.sum_by("lb_connections_refused_total", "reason")
         assert refused == {("limit",): 1}
     [*_, line] = map(json.loads, log.read_text().splitlines())
@@ -90,9 +86,7 @@ def test_every_upstream_is_visited_when_there_are_many(monkeypatch: pytest.Monke
     def look() -> list[Any]:
         with monkeypatch.context() as patch:
             patch.setattr(config, "upstreams", many)
-            return [
-                each for _ in range(live_config.TICK_SHARDS) for each in config._upstreams_due()
-            ]
+            return [each for _ in range(live_config.TICK_SHARDS) for each in config._upstreams_due()]
 
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         config = proxy.server.config

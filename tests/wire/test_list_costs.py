@@ -131,9 +131,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "Prefer": lambda: late(b"Prefer: " + many(b"await=")),
     "a path that may be an API's": lambda: late(target=many(b"/", LINE_BYTES)),
     "Accept for a missing file": calling(accepts_html, [many(b",")]),
-    "Accept-Encoding for a file": lambda: (
-        lambda: accepted_encodings([many(b","), b"%d" % next(NUMBERS)])
-    ),
+    "Accept-Encoding for a file": lambda: lambda: accepted_encodings([many(b","), b"%d" % next(NUMBERS)]),
     "Cache-Groups": calling(parse_cache_tags, b'\r\nCache-Groups: "' + many(b'\\"', LINE_BYTES)),
     "Connection": calling(read, b"Connection: " + many(b",")),
     "Connection lines": calling(read, b"\r\n".join([b"Connection: " + b"a," * 140] * 95)),
@@ -162,9 +160,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "jwt: a query": lambda: jwt(target=b"/?access_token=&" + many(b"a=b&", LINE_BYTES)),
     "cors: Vary": lambda: responding("cors", {"origins": ["https://a.example"]}, b"Vary"),
     "compress: Vary": lambda: responding("compress", {"encodings": ["gzip"]}, b"Vary"),
-    "compress: Cache-Control": lambda: responding(
-        "compress", {"encodings": ["gzip"]}, b"Cache-Control"
-    ),
+    "compress: Cache-Control": lambda: responding("compress", {"encodings": ["gzip"]}, b"Cache-Control"),
     "compress: codings": lambda: compress(b"Accept-Encoding: " + many(b",")),
     "compress: parameters": lambda: compress(b"Accept-Encoding: " + many(b";")),
     "compress: If-Match": lambda: compress(b"If-Match: " + many(b'W/""')),

@@ -38,19 +38,13 @@ def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: b
         connection.close()
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(stall=0.1))
-    with (
-        Origin(script) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(GET.replace(b"/", target, 1))
         until(lambda: b"data: 1" in sock.recv(65_536), "the first")
         proxy.await_ticks(3)  # Each tick exceeds the stall timeout.
         (client,) = proxy.server.clients
         socket_of = client._transport.get_extra_info
-        asks = proxy.call(
-            lambda: socket_of("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        )
+        asks = proxy.call(lambda: socket_of("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
         assert asks, "who vanishes would be kept for as long"
         happens.set()
         assert b"data: 2" in sock.recv(65_536)
@@ -86,9 +80,7 @@ def test_streaming_requests_are_recognised_by_their_target(target: bytes, follow
     "request_",
     [
         GET.replace(b"/", b"/v1/kv/a?index=7", 1),
-        GET.replace(
-            b"\r\n\r\n", b"\r\nX-SignalR-User-Agent: Microsoft SignalR/10.0 (Browser)\r\n\r\n"
-        ),
+        GET.replace(b"\r\n\r\n", b"\r\nX-SignalR-User-Agent: Microsoft SignalR/10.0 (Browser)\r\n\r\n"),
         b"POST /http-bind HTTP/1.1\r\nHost: a\r\nContent-Length: 7\r\n\r\n<body/>",
     ],
     ids=["Consul", "SignalR", "BOSH"],
@@ -104,11 +96,7 @@ def test_long_polls_are_exempt_from_the_response_header_timeout(request_: bytes)
         connection.send(response(b"news"))
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
-    with (
-        Origin(script) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(request_)
         assert asked.wait(DEADLINE_S)
         proxy.await_ticks(3)  # Each tick exceeds the response header timeout.
@@ -157,11 +145,7 @@ def test_long_poll_gets_the_normal_timeout_once_its_client_closes() -> None:
         over.wait(DEADLINE_S)
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
-    with (
-        Origin(script) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(GET.replace(b"/", b"/v1/kv/a?index=7", 1))
         assert asked.wait(DEADLINE_S)
         proxy.await_ticks(3)

@@ -174,11 +174,7 @@ def test_responses_get_connection_close_after_the_soft_drain_timeout() -> None:
 
     gone: list[bool] = []
     policy = Upstream("app", drain=Drain(soft=0.0, force=60.0))
-    with (
-        Origin(slow) as origin,
-        Proxy([origin], upstream=policy) as proxy,
-        proxy.connect() as client,
-    ):
+    with Origin(slow) as origin, Proxy([origin], upstream=policy) as proxy, proxy.connect() as client:
         client.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: origin.requests, "the request")
         proxy.install(endpoints=[])
@@ -234,10 +230,7 @@ def test_weight_0_backend_gets_only_requests_that_prefer_it(state: State) -> Non
         if req.path == "/mine":
             req.prefer("b")
     """
-    with (
-        Origin(response_script(response(b"a"))) as one,
-        Origin(response_script(response(b"b"))) as two,
-    ):
+    with Origin(response_script(response(b"a"))) as one, Origin(response_script(response(b"b"))) as two:
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address, 0, state)]
         with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             assert {proxy.talk(GET)[-1:] for _ in range(4)} == {b"a"}
@@ -250,11 +243,7 @@ def test_requests_to_a_removed_backend_can_be_aborted() -> None:
         while connection.request() is not None:
             pass
 
-    with (
-        Origin(silent) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as client,
-    ):
+    with Origin(silent) as origin, Proxy([origin]) as proxy, proxy.connect() as client:
         client.sendall(GET)
         until(lambda: origin.requests, "the request")
         proxy.install(endpoints=[])

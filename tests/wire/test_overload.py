@@ -40,9 +40,7 @@ def held_back(proxy: Proxy) -> bool:
     return bool(proxy.call(lambda: proxy.listeners._view[proxy.listeners._paused_gauge]))
 
 
-def test_clients_over_the_limit_wait_and_are_accepted_later(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_clients_over_the_limit_wait_and_are_accepted_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
     limited = replace(LISTENER, limits=ListenerLimits(connections=2))
     with (
@@ -110,11 +108,7 @@ def test_several_clients_are_accepted_per_loop_iteration() -> None:
             turns += 1
         return turns
 
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        ExitStack() as stack,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
         assert proxy.call(turns_for_all) < count / 2
 
 
@@ -166,9 +160,7 @@ def test_new_socket_accepts_clients_under_a_low_limit() -> None:
 
 
 @pytest.mark.parametrize("most", [3, 3 * SERVERS_PER_QUEUE + 1, 5 * SERVERS_PER_QUEUE])
-def test_a_limit_holds_for_all_addresses_of_a_listener(
-    most: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_limit_holds_for_all_addresses_of_a_listener(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: clients of the second address were refused instead of waiting."""
     monkeypatch.setattr(listening, "BACKLOG_WAIT_S", 60.0)
 
@@ -243,11 +235,7 @@ def test_worker_releases_its_socket_while_clients_keep_arriving() -> None:
             others.append(stack.enter_context(proxy.connect()))
         return before(address)
 
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        ExitStack() as stack,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
         others = [stack.enter_context(proxy._sock.dup())]  # Stands for another worker.
         before, proxy.server.accept = proxy.server.accept, accept  # type: ignore[method-assign]
         leave = partial(proxy.listeners.close, proxy.listener.addresses[0], 0, permanent=False)
@@ -303,11 +291,7 @@ def test_waiting_at_the_limit_uses_no_cpu(monkeypatch: pytest.MonkeyPatch) -> No
 def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
     """Fault 41: new clients wait, connected ones are served, and accepting resumes later."""
     caplog.set_level("INFO")
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        ExitStack() as stack,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
         descriptors = proxy.server.fd_budget
 
         def look(limit: int) -> None:
@@ -337,9 +321,7 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         assert any("accepting new clients again" in line for line in caplog.messages)
 
 
-def test_system_wide_descriptor_exhaustion_pauses_accepting(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_system_wide_descriptor_exhaustion_pauses_accepting(caplog: pytest.LogCaptureFixture) -> None:
     """Without a pause, the event loop would close new clients, whatever the process limit."""
     with (
         Origin(response_script(response())) as origin,

@@ -41,9 +41,7 @@ def path(text: str) -> Work:
 
 def head(line: bytes = b"/", fields: bytes = b"") -> Work:
     data = b"GET %b HTTP/1.1\r\nHost: a\r\n%b\r\n" % (line, fields)
-    return lambda: build_request_headers(
-        parse_request(data, None, ANY, ANY), b"a", CLIENT_PEER, b"lb"
-    )
+    return lambda: build_request_headers(parse_request(data, None, ANY, ANY), b"a", CLIENT_PEER, b"lb")
 
 
 def http2_head(*fields: tuple[bytes, bytes]) -> Work:
@@ -106,9 +104,7 @@ PARTS: Final[dict[str, Callable[[int], Work]]] = {
         fields=b"Connection: " + numbered(b"a%d,", n) + b"\r\n" + numbered(b"a%d: b\r\n", n)
     ),
     "cookies": lambda n: lambda: cookie_value(b"\r\nCookie: " + b"a=b;" * n + b"\r\n", b"x"),
-    "who it came through": lambda n: proxied(
-        b"X-Forwarded-For: " + b"192.0.2.7:80," * n + b"192.0.2.7"
-    ),
+    "who it came through": lambda n: proxied(b"X-Forwarded-For: " + b"192.0.2.7:80," * n + b"192.0.2.7"),
     "chunks": lambda n: body(b"1\r\na\r\n" * n),
     "extensions": lambda n: body(b"1;a=b\r\na\r\n" * n, piece=3),
     "a chunk in pieces": lambda n: body(b"fffff\r\n" + b"a" * n * 8, piece=8),

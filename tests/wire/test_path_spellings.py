@@ -68,17 +68,11 @@ def test_no_spelling_bypasses_a_route() -> None:
 
 
 def test_explain_reports_the_documented_status() -> None:
-    plans = WorkerConfig(
-        "n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),)
-    )
+    plans = WorkerConfig("n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),))
     for path, status in SPELLINGS.items():
-        answer = explain_request(
-            ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1)
-        )
+        answer = explain_request(ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1))
         assert answer["status"] == int(status), path
-    answer = explain_request(
-        ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1)
-    )
+    answer = explain_request(ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1))
     assert answer["answer"] == "forward"
 
 
@@ -119,9 +113,7 @@ GUARDS: Final[dict[str, Callable[[str], Awaitable[Outcome]]]] = {
     "forward_auth, who forbids": lambda path: run_forward_auth(
         lambda uri: not uri.startswith("/admin/"), path
     ),
-    "forward_auth allowlist": lambda path: run_forward_auth(
-        lambda uri: uri.startswith("/a/"), path
-    ),
+    "forward_auth allowlist": lambda path: run_forward_auth(lambda uri: uri.startswith("/a/"), path),
     "redirect": with_plugin(plugin("redirect"), match="^/admin/", to="/login"),
     "maintenance": with_plugin(plugin("maintenance"), exempt_paths=["/a"]),
 }

@@ -57,10 +57,7 @@ def test_invalid_return_value_is_a_plugin_failure(hook: str, given: str) -> None
     def {hook}(self, req{more}):
         return {given}
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE)[9:12] == b"500"
 
 
@@ -80,9 +77,7 @@ def test_invalid_return_value_is_a_plugin_failure(hook: str, given: str) -> None
         ("on_response", "res.transform_body(self.Views())", b"200"),
     ],
 )
-def test_wrong_types_from_a_plugin_are_converted_or_cause_500(
-    hook: str, does: str, status: bytes
-) -> None:
+def test_wrong_types_from_a_plugin_are_converted_or_cause_500(hook: str, does: str, status: bytes) -> None:
     """The error must be raised inside the hook; later, the client would get no response."""
     name = hook.removeprefix("async ")
     define = hook.replace(name, f"def {name}")
@@ -94,10 +89,7 @@ def test_wrong_types_from_a_plugin_are_converted_or_cause_500(
         {does}
     """
     posts = CLOSE.replace(b"GET", b"POST").replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\nx")
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(posts)[9:12] == status
 
 
@@ -110,10 +102,7 @@ def test_periodic_task_may_be_async() -> None:
         await asyncio.sleep(0)
         self.beats += 1
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         until(lambda: plugin(proxy).beats > 1, "its beats")
 
 
@@ -126,10 +115,7 @@ def test_identity_headers_may_be_a_single_string() -> None:
         return None
     """
     lying = CLOSE.replace(b"\r\n\r\n", b"\r\nX-User: admin\r\n\r\n")
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(lying)[9:12] == b"200"
         assert b"admin" not in origin.requests[0]
 
@@ -143,10 +129,7 @@ def test_failed_body_transform_aborts_the_response(what: str) -> None:
     def on_response(self, req, res):
         res.transform_body(self.Broken())
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         got = proxy.talk(CLOSE)
         assert got == b"" or got.startswith(b"HTTP/1.1 500") or not got.endswith(b"0\r\n\r\n")
 
@@ -163,10 +146,7 @@ def test_repeated_failures_disable_a_plugin_temporarily(
         if self.calls <= 10:
             raise ValueError("not yet")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         statuses = [proxy.talk(CLOSE)[9:12] for _ in range(7)]
         assert statuses == [b"500"] * 7
         assert plugin(proxy).calls == 5
@@ -281,10 +261,7 @@ def test_sampling_times_all_hooks_and_tolerates_a_disabled_plugin() -> None:
         found = proxy.reading.refresh()._sums.get("lb_plugin_seconds", {})
         return sum(sum(values[:-1]) for labels, values in found.items() if ("hook", hook) in labels)
 
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         for _ in range(5):
             proxy.await_ticks(1)
             assert proxy.talk(CLOSE)[9:12] == b"500"
@@ -334,9 +311,7 @@ def test_failed_start_is_retried_and_logged_once(
     assert sum("started after a retry" in text for text in caplog.messages) == 1
 
 
-def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """A listener with open connections retains the plugin after its code left the config."""
     monkeypatch.setattr("lb.proxy.plugins.host.START_RETRY_S", 0.05)
     hooks = """
@@ -362,10 +337,7 @@ def test_reload_immediately_retries_a_failed_start() -> None:
         if len(SEEN) < 2:
             raise OSError("the database is down")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE)[9:12] == b"500"
         install(proxy, {"one": hooks})
         assert proxy.talk(CLOSE)[9:12] == b"200"

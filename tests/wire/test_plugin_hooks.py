@@ -9,26 +9,9 @@ from typing import Any
 
 import pytest
 
-from lb.model import (
-    Endpoint,
-    PluginCode,
-    PluginUse,
-    Respond,
-    Route,
-    Upstream,
-    UpstreamLimits,
-)
+from lb.model import Endpoint, PluginCode, PluginUse, Respond, Route, Upstream, UpstreamLimits
 from lb.plugin.loader import source_digest
-from wire.harness import (
-    Connection,
-    Origin,
-    Proxy,
-    read_all,
-    read_response,
-    response,
-    response_script,
-    until,
-)
+from wire.harness import Connection, Origin, Proxy, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install, plugin, proxy_with_hooks, source_of
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
@@ -67,10 +50,7 @@ def test_plugin_reply_keeps_the_connection_and_skips_the_backend() -> None:
 @pytest.mark.parametrize("expects", [b"", b"Expect: 100-continue\r\n"])
 def test_plugin_reply_during_an_upload_is_not_lost(expects: bytes) -> None:
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n" + expects + b"\r\n"
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": SAYS_NO}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": SAYS_NO}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(head + b"x" * 1000)
             answer = read_all(sock)
@@ -112,10 +92,7 @@ def test_backend_receives_the_request_as_the_plugin_changed_it() -> None:
         b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\nX-Gone: 1\r\nX-Two: a\r\nX-Old: z\r\n"
         b"X-Forwarded-For: 6.6.6.6\r\nConnection: close\r\n\r\n"
     )
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(sent).startswith(b"HTTP/1.1 200")
         (got,) = origin.requests
     assert got.startswith(b"GET /other?q=1 HTTP/1.1\r\nX-Request-ID: named-by-us\r\n")
@@ -131,10 +108,7 @@ def test_plugin_cannot_set_framing_headers() -> None:
     def on_request(self, req):
         req.headers.set("Content-Length", "5")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests
 
@@ -150,8 +124,7 @@ def transforming(way: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "body",
-    [b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"],
+    "body", [b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"]
 )
 def test_request_body_is_transformed(body: bytes) -> None:
     with (
@@ -170,10 +143,7 @@ def test_replace_body_works_with_or_without_a_client_body() -> None:
     def on_request(self, req):
         req.replace_body(b"ours")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 200")
         post = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 6\r\n\r\ntheirs"
         assert proxy.talk(post).startswith(b"HTTP/1.1 200")
@@ -200,10 +170,7 @@ def test_response_body_is_transformed(answer: bytes, request_: bytes, body: byte
         connection.send(answer.partition(b"\r\n\r\n")[0] + b"\r\n\r\n" if asked[:4] == b"HEAD"
                         else answer)  # fmt: skip
 
-    with (
-        Origin(script) as origin,
-        proxy_with_hooks([origin], {"one": transforming("response")}) as proxy,
-    ):
+    with Origin(script) as origin, proxy_with_hooks([origin], {"one": transforming("response")}) as proxy:
         got = proxy.talk(request_)
     assert got.endswith(body), got
     assert b"Content-Length: 3" not in got
@@ -300,10 +267,7 @@ def test_backends_are_preferred_and_forbidden(way: str) -> None:
         assert set(req.backends) == {{"a", "b"}}
         req.{way}("b")
     """
-    with (
-        Origin(response_script(response(b"a"))) as one,
-        Origin(response_script(response(b"b"))) as two,
-    ):
+    with Origin(response_script(response(b"a"))) as one, Origin(response_script(response(b"b"))) as two:
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
         with proxy_with_hooks(endpoints, {"one": hooks}) as proxy:
             got = {proxy.talk(CLOSE)[-1:] for _ in range(6)}
@@ -316,10 +280,7 @@ def test_pinned_ntlm_connection_respects_forbid() -> None:
         req.forbid(req.headers.get("X-Forbid"))
     """
     said = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM hello\r\nX-Forbid: %b\r\n\r\n"
-    with (
-        Origin(response_script(response(b"a"))) as one,
-        Origin(response_script(response(b"b"))) as two,
-    ):
+    with Origin(response_script(response(b"a"))) as one, Origin(response_script(response(b"b"))) as two:
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
         with proxy_with_hooks(endpoints, {"one": hooks}) as proxy, proxy.connect() as sock:
             for forbidden, asked in ((b"a", b"b"), (b"c", b"b"), (b"b", b"a")):
@@ -351,10 +312,7 @@ def test_on_finish_is_called_once_for_every_outcome() -> None:
             connection.request()  # Blocks until the client disconnects.
 
     policy = Upstream("app")
-    with (
-        Origin(script) as origin,
-        proxy_with_hooks([origin], {"one": NOTES_ENDS}, upstream=policy) as proxy,
-    ):
+    with Origin(script) as origin, proxy_with_hooks([origin], {"one": NOTES_ENDS}, upstream=policy) as proxy:
         proxy.talk(CLOSE)
         proxy.talk(CLOSE.replace(b"/a", b"/cut"))
         with proxy.connect() as sock:
@@ -408,10 +366,7 @@ def test_async_hook_holds_the_body_and_the_next_pipelined_request() -> None:
 
 
 def test_client_disconnect_cancels_an_async_request_hook() -> None:
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": WAITS}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: plugin(proxy).waiting == 1, "it waits")
@@ -422,10 +377,7 @@ def test_client_disconnect_cancels_an_async_request_hook() -> None:
 
 def test_async_hook_timeout_is_a_plugin_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.plugins.hooks.HOOK_TIMEOUT_S", 0.05)
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": WAITS}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": WAITS}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests
 
@@ -530,10 +482,7 @@ def on_response(self, req, res):
     def on_response(self, req, res):
         res.headers.set("X-Code", "new")
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": old}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": old}) as proxy:
         before = plugin(proxy)
         with proxy.connect() as sock:
             sock.sendall(GET)
@@ -580,9 +529,7 @@ def test_route_with_several_paths_has_one_plugin_instance() -> None:
     source = source_of("one", "def start(self):\n    SEEN.append(self)")
     code = PluginCode("one", source_digest(source), "one.py", "one")
     use = PluginUse("one", "route.both.plugins", "closed", "{}")
-    routes = tuple(
-        Route("both", path=path, upstream="app", plugins=(use,)) for path in ("/a", "/b")
-    )
+    routes = tuple(Route("both", path=path, upstream="app", plugins=(use,)) for path in ("/a", "/b"))
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         plans = replace(proxy._plans, routes=routes, code=(code,))
         sources = {code.digest: source}

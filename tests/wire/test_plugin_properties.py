@@ -193,10 +193,7 @@ def behave(connection: Connection, number: int) -> None:
 def proxy() -> Iterator[Proxy]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chain, "ERRORS_MAX", 1 << 40)  # Never disable a plugin.
-        with (
-            Origin(behave) as origin,
-            proxy_with_hooks([origin], {"one": HOOKS, "two": HOOKS}) as made,
-        ):
+        with Origin(behave) as origin, proxy_with_hooks([origin], {"one": HOOKS, "two": HOOKS}) as made:
             yield made
 
 
@@ -256,11 +253,7 @@ def seen(proxy: Proxy, number: int) -> list[tuple[str, str]]:
     return found
 
 
-@settings(
-    max_examples=EXAMPLES or 300,
-    derandomize=not EXAMPLES,
-    suppress_health_check=list(HealthCheck),
-)
+@settings(max_examples=EXAMPLES or 300, derandomize=not EXAMPLES, suppress_health_check=list(HealthCheck))
 @given(play=PLAYS)
 def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: Play) -> None:
     Numbers.last += 1
@@ -278,9 +271,7 @@ def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: P
 def all_plugins_notified(proxy: Proxy, number: int) -> bool:
     found = seen(proxy, number)
     assert len(found) == len(set(found)), "no hook is called twice"
-    return {who for what, who in found if what == "asked"} == {
-        who for what, who in found if what == "told"
-    }
+    return {who for what, who in found if what == "asked"} == {who for what, who in found if what == "told"}
 
 
 def evaluate(play: Play, sock: socket.socket) -> None:

@@ -314,10 +314,7 @@ HOOKS = """
 
 @contextmanager
 def plugged() -> Iterator[Proxy]:
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": HOOKS}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": HOOKS}) as proxy:
         yield proxy
 
 
@@ -438,9 +435,7 @@ def test_closed_connections_leak_no_objects(kind: str) -> None:
             assert max(weights, default=0) < REMEMBERED_BYTES_MAX
 
 
-def test_memory_is_returned_to_the_os_after_many_disconnects(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_memory_is_returned_to_the_os_after_many_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: heap fragmentation kept the memory of 800 closed connections in the worker."""
     given: list[int] = []
     monkeypatch.setattr(server, "TRIM_AFTER_CLIENTS", 6)

@@ -62,14 +62,9 @@ def test_plugin_reply_has_one_date_and_preserves_non_ascii_bytes() -> None:
     def on_response(self, req, res):
         res.headers.set("X-Again", res.headers.get("x-name"))
     """
-    with (
-        Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": hooks}) as proxy,
-    ):
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         name = "größe €".encode()
-        head = proxy.talk(
-            GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\nX-Name: " + name + b"\r\n\r\n")
-        )
+        head = proxy.talk(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\nX-Name: " + name + b"\r\n\r\n"))
     assert head.count(b"Date: ") == 1
     assert b"\r\nX-Name: " + name + b"\r\n" in head
     assert b"\r\nX-Again: " + name + b"\r\n" in head

@@ -171,9 +171,7 @@ def test_requests_over_the_backend_limit_are_queued() -> None:
             running.pop()
             connection.send(response(request.split()[1]))
 
-    upstream = Upstream(
-        "app", limits=UpstreamLimits(requests_per_backend=2, queue=10, queue_timeout=60)
-    )
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=2, queue=10, queue_timeout=60))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         socks = [proxy.connect() for _ in range(8)]
         for number, sock in enumerate(socks):
@@ -196,9 +194,7 @@ def test_queue_timeout_and_full_queue_cause_503() -> None:
         go.wait(DEADLINE_S)
         connection.send(response(b"late"))
 
-    upstream = Upstream(
-        "app", limits=UpstreamLimits(requests_per_backend=1, queue=1, queue_timeout=0.3)
-    )
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue=1, queue_timeout=0.3))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         first, second = proxy.connect(), proxy.connect()
         first.sendall(GET_CLOSE)
@@ -221,13 +217,8 @@ def test_queue_timeout_and_full_queue_cause_503() -> None:
 def test_disconnect_frees_a_slot_in_the_queue() -> None:
     go = threading.Event()
 
-    upstream = Upstream(
-        "app", limits=UpstreamLimits(requests_per_backend=1, queue=2, queue_timeout=60.0)
-    )
-    with (
-        Origin(response_script(response(), go)) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-    ):
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue=2, queue_timeout=60.0))
+    with Origin(response_script(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
         queue = proxy.server.config.upstreams["app"]._queue
         socks = [proxy.connect() for _ in range(4)]
         socks[0].sendall(GET_CLOSE)
@@ -248,13 +239,8 @@ def test_disconnect_frees_a_slot_in_the_queue() -> None:
 def test_request_that_left_the_queue_is_not_forwarded() -> None:
     go = threading.Event()
 
-    upstream = Upstream(
-        "app", limits=UpstreamLimits(requests_per_backend=1, queue=5, queue_timeout=9)
-    )
-    with (
-        Origin(response_script(response(), go)) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-    ):
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue=5, queue_timeout=9))
+    with Origin(response_script(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
         first, leaving, last = proxy.connect(), proxy.connect(), proxy.connect()
         first.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: origin.requests)

@@ -115,9 +115,7 @@ def test_duty_01_headers_listed_in_connection_are_removed() -> None:
 @pytest.mark.parametrize("name", [b"Host", b"Content-Length", b"Via", b"Transfer-Encoding"])
 def test_duty_01_connection_cannot_remove_framing_or_routing_headers(name: bytes) -> None:
     body = b"Content-Length: 4"
-    sent = request(
-        b"Connection: " + name, b"Via: 1.1 x", body, line=b"POST / HTTP/1.1", body=b"body"
-    )
+    sent = request(b"Connection: " + name, b"Via: 1.1 x", body, line=b"POST / HTTP/1.1", body=b"body")
     _, [passed] = through(sent)
     assert values(passed, b"Host") == [b"a"]
     assert values(passed, b"Content-Length") == [b"4"]
@@ -194,9 +192,7 @@ def test_via_false_adds_no_via_entry() -> None:
 @pytest.mark.parametrize("method", [b"OPTIONS", b"TRACE"])
 def test_duty_07_max_forwards_is_decremented_and_stops_at_zero(method: bytes) -> None:
     line = method + b" / HTTP/1.1"
-    answers, passed = through(
-        request(b"Max-Forwards: 2", line=line), request(b"Max-Forwards: 0", line=line)
-    )
+    answers, passed = through(request(b"Max-Forwards: 2", line=line), request(b"Max-Forwards: 0", line=line))
     assert [values(each, b"Max-Forwards") for each in passed] == [[b"1"]]
     assert answers[1][9:12] == (b"200" if method == b"OPTIONS" else b"405")
     assert b"\r\nAllow:" in answers[1] or method == b"OPTIONS"
@@ -320,9 +316,7 @@ CHUNKS = b"4\r\nbody\r\n0\r\n\r\n"
         (b"Transfer-Encoding\t: chunked", 400),
     ],
 )  # fmt: skip
-def test_duty_21_transfer_encoding_other_than_chunked_is_rejected(
-    coding: bytes, status: int
-) -> None:
+def test_duty_21_transfer_encoding_other_than_chunked_is_rejected(coding: bytes, status: int) -> None:
     refused(request(coding, line=b"POST / HTTP/1.1", body=CHUNKS), status)
 
 
@@ -449,9 +443,7 @@ def test_duty_27_http10_client_may_omit_host() -> None:
         (b"OPTIONS http://b?q HTTP/1.1", b"OPTIONS /?q HTTP/1.1", b"b"),
     ],
 )
-def test_duty_28_absolute_form_becomes_origin_form(
-    line: bytes, goes_on: bytes, host: bytes
-) -> None:
+def test_duty_28_absolute_form_becomes_origin_form(line: bytes, goes_on: bytes, host: bytes) -> None:
     _, [passed] = through(request(line=line))
     assert passed.startswith(goes_on + b"\r\n")
     assert values(passed, b"Host") == [host]
@@ -553,9 +545,7 @@ def test_duty_31_header_values_are_opaque_bytes() -> None:
         (b"PRI * HTTP/2.0", 505),
     ],
 )
-def test_duty_36_invalid_or_unsupported_request_lines_are_rejected(
-    line: bytes, status: int
-) -> None:
+def test_duty_36_invalid_or_unsupported_request_lines_are_rejected(line: bytes, status: int) -> None:
     refused(request(line=line), status)
 
 
@@ -593,11 +583,7 @@ def test_duty_35_client_close_does_not_close_the_backend_connection() -> None:
 
 def test_duty_34_pipelined_responses_are_in_request_order() -> None:
     """The proxy generates the second response itself, but sends it after the first."""
-    with (
-        Origin(response_script(response())) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         trace = b"OPTIONS /2 HTTP/1.1\r\nHost: a\r\nMax-Forwards: 0\r\n\r\n"
         sock.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n" + trace + request())
         buffer = bytearray()

@@ -41,11 +41,7 @@ def through(answered: bytes, request: bytes = GET_CLOSE) -> bytes:
 
 def refused(answered: bytes) -> None:
     """Assert that the response causes a 502 and that its connection is not reused."""
-    with (
-        Origin(response_script(answered)) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for number in (1, 2):
             sock.sendall(GET)
             head, body = read_response(sock)
@@ -71,9 +67,7 @@ def fields_of(head: bytes) -> list[bytes]:
 
 
 def test_duty_01_headers_listed_in_connection_are_removed() -> None:
-    answer = through(
-        response(b"ok", b"Connection: , X-A ,,x-b", b"X-Kept: 1", b"X-A: 1", b"X-b: 2")
-    )
+    answer = through(response(b"ok", b"Connection: , X-A ,,x-b", b"X-Kept: 1", b"X-A: 1", b"X-b: 2"))
     assert answer.startswith(b"HTTP/1.1 200 OK\r\nX-Kept: 1\r\n")
     assert b"x-a" not in answer.lower()
     assert b"x-b" not in answer.lower()
@@ -239,9 +233,7 @@ def test_duty_25_trailers_are_forwarded_if_requested_or_announced(
     request = GET_CLOSE.replace(b"Host: a\r\n", b"Host: a\r\n" + asked)
     answer = through(answered + trailers + b"\r\n", request)
     assert said in answer
-    assert answer.endswith(
-        b"2\r\nok\r\n0\r\n" + (b"X-Error: disk\r\n" if passes else b"") + b"\r\n"
-    )
+    assert answer.endswith(b"2\r\nok\r\n0\r\n" + (b"X-Error: disk\r\n" if passes else b"") + b"\r\n")
 
 
 def test_duty_25_and_26_trailers_are_dropped_and_http10_gets_no_chunks() -> None:
@@ -316,11 +308,7 @@ def test_oversized_response_headers_cause_502(whole: bool) -> None:
 )
 def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, answered: bytes) -> None:
     request = method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"
-    with (
-        Origin(response_script(answered)) as origin,
-        Proxy([origin]) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(request * 2)
         sock.sendall(request.replace(b"\r\n\r\n", b"\r\n" + CLOSE))
         answer = read_all(sock)
@@ -424,11 +412,7 @@ def test_interim_responses_respect_client_backpressure() -> None:
             connection.send(hints)
             sent += len(hints)
 
-    with (
-        Origin(script) as origin,
-        Proxy([origin], narrow=True) as proxy,
-        proxy.connect_slowly() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], narrow=True) as proxy, proxy.connect_slowly() as sock:
         sock.sendall(GET)
         until(lambda: proxy.is_write_blocked)
         before = -1
@@ -439,9 +423,7 @@ def test_interim_responses_respect_client_backpressure() -> None:
 
 
 def test_duty_14_hop_by_hop_headers_are_removed_from_1xx() -> None:
-    answer = through(
-        b"HTTP/1.1 103 E\r\nConnection: X-A\r\nX-A: 1\r\nKeep-Alive: x\r\n\r\n" + response()
-    )
+    answer = through(b"HTTP/1.1 103 E\r\nConnection: X-A\r\nX-A: 1\r\nKeep-Alive: x\r\n\r\n" + response())
     assert answer.startswith(b"HTTP/1.1 103 E\r\n\r\nHTTP/1.1 200 OK\r\n")
 
 

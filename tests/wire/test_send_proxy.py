@@ -190,9 +190,7 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
         )
         if kind == "https":
             address = f"https://{origin.address}"
-            subject = replace(
-                subject, address=address, tls=trusting_context(), server_name="127.0.0.1"
-            )
+            subject = replace(subject, address=address, tls=trusting_context(), server_name="127.0.0.1")
 
         async def probe() -> ProbeResult:
             asker = ProbeClient()

@@ -74,10 +74,7 @@ def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
     """Regression: a slow reader caused a 504 for the next user of its backend connection."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     big = response(b"x" * 200_000)  # Usually one read, but more than the client accepts.
-    with (
-        Origin(response_script(big)) as origin,
-        Proxy([origin], upstream=upstream, narrow=True) as proxy,
-    ):
+    with Origin(response_script(big)) as origin, Proxy([origin], upstream=upstream, narrow=True) as proxy:
         for _ in range(3):
             with proxy.connect_slowly() as sock:
                 sock.sendall(GET)
@@ -171,9 +168,7 @@ def test_pipelined_requests_wait_until_responses_are_read() -> None:
         assert all(len(read_response(sock, buffer)[1]) == size for _ in range(count))
 
 
-def test_last_response_is_delivered_however_slowly_it_is_read(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_last_response_is_delivered_however_slowly_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a download was truncated if the client had sent data after its request."""
     monkeypatch.setattr(http1, "LINGER_S", 0.05)
     size = 200_000
@@ -303,11 +298,7 @@ def test_slow_upload_is_not_the_backends_fault() -> None:
             connection.request()
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.2))
-    with (
-        Origin(script) as origin,
-        Proxy([origin], upstream=upstream) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(POST_HEAD + b"bo")
         until(lambda: origin.connections, "the upload at its backend")
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 504 ")  # Waits one response timeout.
@@ -316,9 +307,7 @@ def test_slow_upload_is_not_the_backends_fault() -> None:
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
 
 
-def test_body_slower_than_body_rate_gets_408(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_body_slower_than_body_rate_gets_408(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Regression: an occasional byte held a connection and a backend slot forever."""
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.3)
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))
@@ -344,9 +333,7 @@ def test_body_slower_than_body_rate_gets_408(
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_body_faster_than_body_rate_may_take_long(
-    monkeypatch: pytest.MonkeyPatch, chunked: bool
-) -> None:
+def test_body_faster_than_body_rate_may_take_long(monkeypatch: pytest.MonkeyPatch, chunked: bool) -> None:
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.3)
     slow = replace(listener(), limits=ListenerLimits(body_rate=100))
     piece = b"64\r\n" + b"x" * 100 + b"\r\n" if chunked else b"x" * 100
@@ -378,11 +365,7 @@ def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPa
         connection.sock.recv(100)
         connection.send(response())
 
-    with (
-        Origin(script) as origin,
-        Proxy([origin], listener=slow) as proxy,
-        proxy.connect() as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin], listener=slow) as proxy, proxy.connect() as sock:
         sock.sendall(POST_HEAD[:-2] + b"Expect: 100-continue\r\n\r\n")
         until(lambda: origin.connections, "the request at its backend")
         proxy.await_ticks(20)  # Twice the grace period.
@@ -392,9 +375,7 @@ def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPa
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
 
 
-def test_lingering_close_works_if_two_timeouts_expire_together(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_lingering_close_works_if_two_timeouts_expire_together(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a client that resumed a stalled upload got EPIPE instead of its response."""
     monkeypatch.setattr(deadlines, "TICK_S", 0.25)  # Both expire in one tick.
     routes = [Route("up", path="/", upstream="app", timeout=0.3)]

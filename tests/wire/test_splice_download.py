@@ -100,10 +100,7 @@ def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.Mo
 
 
 def test_bytes_after_the_body_are_not_forwarded() -> None:
-    with (
-        Origin(response_script(response(BODY) + b"HTTP/1.1 200")) as origin,
-        Proxy([origin]) as proxy,
-    ):
+    with Origin(response_script(response(BODY) + b"HTTP/1.1 200")) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             for _ in range(2):
                 sock.sendall(GET)
@@ -205,9 +202,7 @@ def test_stalled_client_times_out_but_a_slow_one_does_not() -> None:
             slow.sendall(GET)
             silent.sendall(GET)
             buffer = bytearray()
-            while (
-                proxy.call(lambda: Splice.active_count) < 2
-            ):  # Already buffered data is sent first.
+            while proxy.call(lambda: Splice.active_count) < 2:  # Already buffered data is sent first.
                 buffer += slow.recv(65536)
                 silent.recv(65536)
             for _ in range(8):

@@ -51,9 +51,7 @@ def passing(proxy: Proxy) -> Iterator[socket.socket]:
         yield sock
 
 
-def test_bodies_of_all_sizes_arrive_intact_in_both_directions(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_bodies_of_all_sizes_arrive_intact_in_both_directions(monkeypatch: pytest.MonkeyPatch) -> None:
     moved: list[int] = []
     splice = os.splice
 
@@ -103,9 +101,7 @@ def test_a_backend_that_reads_slowly_gets_all_of_it() -> None:
 
 def test_pipelined_requests_get_responses_in_order() -> None:
     """This holds even if the first read ends in the middle of a request."""
-    header_blocks = [
-        b"GET /%d HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (n, b"x" * 3000) for n in range(5)
-    ]
+    header_blocks = [b"GET /%d HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (n, b"x" * 3000) for n in range(5)]
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
             sock.sendall(post(BODY[:70_000]) + b"".join(header_blocks) + post(BODY))

@@ -61,9 +61,7 @@ def reading(seen: list[tuple[bytes, bytes]]) -> Origin:
                 if isinstance(event, RequestReceived | TrailersReceived):
                     seen.extend(event.headers or ())
                 elif isinstance(event, DataReceived):
-                    h2.acknowledge_received_data(
-                        event.flow_controlled_length or 0, event.stream_id or 0
-                    )
+                    h2.acknowledge_received_data(event.flow_controlled_length or 0, event.stream_id or 0)
                 elif isinstance(event, StreamEnded) and asked is not None:
                     send_ok(h2, asked)
             connection.send(h2.data_to_send())
@@ -174,10 +172,7 @@ def test_clients_cannot_spoof_a_plugin_identity_header() -> None:
         "Transfer-Encoding: chunked\r\nX-Who: admin\r\nX.Who: admin\r\nX_Who: admin\r\n\r\n"
         "3\r\nabc\r\n0\r\nX-Who: admin\r\nX: 1\r\n\r\n"
     )
-    with (
-        Origin(with_trailers) as origin,
-        Proxy([origin], listener=LISTENER, routes=routes) as proxy,
-    ):
+    with Origin(with_trailers) as origin, Proxy([origin], listener=LISTENER, routes=routes) as proxy:
         install(proxy, {"one": TELLS})
         for path in ("/", "/open"):
             assert proxy.talk(ask.format(path).encode()).startswith(b"HTTP/1.1 200")

@@ -143,9 +143,7 @@ def test_precompressed_files_follow_accept_encoding(folder: Path) -> None:
             assert body == {"br": b"brotli", "gzip": zipped, None: CSS}[coding]
         os.utime(folder / "a.css.br", (1e9, 1e9))  # Older than the original file.
         until(
-            lambda: (
-                ask(proxy, "/s/a.css", Accept_Encoding="br, gzip")[1]["content-encoding"] == "gzip"
-            ),
+            lambda: ask(proxy, "/s/a.css", Accept_Encoding="br, gzip")[1]["content-encoding"] == "gzip",
             "the newer form",
         )
 
@@ -191,9 +189,7 @@ def test_well_known_file_without_an_extension_is_json(folder: Path) -> None:
     (folder / ".well-known" / "webauthn").write_text("{}")
     (folder / "webauthn").write_text("{}")
     with serving(folder) as proxy:
-        types = [
-            ask(proxy, f"/s/{each}webauthn")[1]["content-type"] for each in (".well-known/", "")
-        ]
+        types = [ask(proxy, f"/s/{each}webauthn")[1]["content-type"] for each in (".well-known/", "")]
     assert types == ["application/json", "application/octet-stream"]
 
 
@@ -265,9 +261,7 @@ def test_symlink_switch_serves_the_new_release(folder: Path) -> None:
 def test_cached_file_is_revalidated_after_a_short_interval(folder: Path) -> None:
     with serving(folder) as proxy:
         files = next(iter(proxy.server.config._static_roots._caches.values()))
-        until(
-            lambda: ask(proxy, "/s/a.css")[2] == CSS and files._entries, "a file that is not young"
-        )
+        until(lambda: ask(proxy, "/s/a.css")[2] == CSS and files._entries, "a file that is not young")
         known = files._entries["a.css"]
         form = known.variants[""]
         now = monotonic() + 10.0
@@ -278,14 +272,10 @@ def test_cached_file_is_revalidated_after_a_short_interval(folder: Path) -> None
         assert not files.is_current(known, form, now + STAT_INTERVAL_S * 2)
 
 
-def ask(
-    proxy: Proxy, target: str, method: str = "GET", **fields: str
-) -> tuple[int, dict[str, str], bytes]:
+def ask(proxy: Proxy, target: str, method: str = "GET", **fields: str) -> tuple[int, dict[str, str], bytes]:
     """Send one request and return its status, headers and body."""
     lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in fields.items())
-    got = proxy.talk(
-        f"{method} {target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{lines}\r\n".encode()
-    )
+    got = proxy.talk(f"{method} {target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{lines}\r\n".encode())
     head, _, body = got.partition(b"\r\n\r\n")
     first, *rest = head.decode("latin-1").split("\r\n")
     named = dict(line.split(": ", 1) for line in rest)
@@ -332,18 +322,13 @@ def test_large_files_are_streamed_over_http2_and_tls(folder: Path) -> None:
         assert [client.wait(stream).body for stream in streams] == [MANY] * 3
     listener = replace(LISTENER, tls=TLS, upstream=None)
     route = Route("files", path="/s/", files=Files(str(folder)))
-    with (
-        Proxy([], listener=listener, routes=[route], material=MATERIAL) as proxy,
-        connected(proxy) as sock,
-    ):
+    with Proxy([], listener=listener, routes=[route], material=MATERIAL) as proxy, connected(proxy) as sock:
         for _ in range(2):
             sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a.example\r\n\r\n")
             assert read_response(sock)[1] == MANY
 
 
-def test_hung_disk_read_does_not_block_other_requests(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_disk_read_does_not_block_other_requests(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers, asked = threading.Event(), threading.Event()
 
     def open_slowly(top: str, name: str, **how: bool) -> int:
@@ -375,9 +360,7 @@ def test_rollout_config_serves_only_world_readable_files(folder: Path) -> None:
         until(lambda: ask(proxy, "/s/a.css")[0] == 403, "a refusal")
 
 
-def test_download_finishes_after_its_route_is_removed(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_download_finishes_after_its_route_is_removed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.static.file_origin.read_nowait", lambda *_: None)
     with serving(folder) as proxy, connect(proxy, acknowledges=False) as client:
         stream = client.send(b"/s/many.bin")
@@ -430,9 +413,7 @@ def test_large_file_is_served_if_sendfile_is_unavailable(
         monkeypatch.undo()
 
 
-def test_exception_in_a_disk_thread_causes_503(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_exception_in_a_disk_thread_causes_503(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> int:
         raise ValueError
 
@@ -497,9 +478,7 @@ async def on_response(self, req, res):
 """
 
 
-def test_disk_result_after_a_timeout_is_ignored(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disk_result_after_a_timeout_is_ignored(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers, opened = threading.Event(), threading.Event()
 
     def open_slowly(top: str, name: str, **how: bool) -> int:

@@ -14,14 +14,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from lb.model import (
-    CertificateRef,
-    ListenerLimits,
-    ListenerTimeouts,
-    ListenerTls,
-    Route,
-    WorkerConfig,
-)
+from lb.model import CertificateRef, ListenerLimits, ListenerTimeouts, ListenerTls, Route, WorkerConfig
 from lb.net.tls import format_subject_dn
 from lb.proxy.sockets.tls_contexts import suppress_sni_errors
 from wire.harness import (
@@ -93,10 +86,7 @@ def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
     context = trusting_context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with serving(replace(TLS, minimum="1.3")) as (proxy, _):
-        with (
-            pytest.raises(ssl.SSLError, match="ALERT_PROTOCOL_VERSION"),
-            connected(proxy, name, context),
-        ):
+        with pytest.raises(ssl.SSLError, match="ALERT_PROTOCOL_VERSION"), connected(proxy, name, context):
             pass
         until(lambda: handshakes(proxy, "failed") == 1, "a count")
     with serving() as (proxy, _), connected(proxy, name, context) as sock:
@@ -146,10 +136,7 @@ def test_rejected_client_certificate_is_logged_once(
 ) -> None:
     with serving(REQUIRE) as (proxy, _):
         for count in (1, 2):
-            with (
-                pytest.raises(ssl.SSLError),
-                connected(proxy, context=trusting_context(cert)) as sock,
-            ):
+            with pytest.raises(ssl.SSLError), connected(proxy, context=trusting_context(cert)) as sock:
                 ask(sock)
             until(lambda count=count: handshakes(proxy, "failed") == count, "a count")  # type: ignore[misc]
     assert caplog.text.count(f"refused a connection from 127.0.0.1: {why}") == 1
@@ -378,15 +365,12 @@ def test_handshake_may_arrive_byte_by_byte() -> None:
 
 
 def test_a_tunnel_from_tls_to_tls() -> None:
-    asking = (
-        b"GET /ws HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
-    )
+    asking = b"GET /ws HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
     def echo(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(
-            b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n"
-            b"Upgrade: websocket\r\n\r\nhello"
+            b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhello"
         )
         while data := connection.sock.recv(65536):
             connection.send(data)

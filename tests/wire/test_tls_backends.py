@@ -9,25 +9,8 @@ from dataclasses import replace
 import pytest
 import trustme
 
-from wire.harness import (
-    Connection,
-    Origin,
-    Proxy,
-    read_response,
-    response,
-    response_script,
-    until,
-)
-from wire.tls_harness import (
-    BACKEND,
-    CA,
-    GET,
-    MATERIAL,
-    STRANGER,
-    tls_endpoint,
-    tls_origin,
-    upstream,
-)
+from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
+from wire.tls_harness import BACKEND, CA, GET, MATERIAL, STRANGER, tls_endpoint, tls_origin, upstream
 
 
 def test_tls_backend_connections_are_pooled() -> None:
@@ -73,9 +56,7 @@ def test_backend_that_fails_verification_gets_no_request(
 def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str) -> None:
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy(
-            [tls_endpoint(origin, host)], upstream=upstream(name=name), material=MATERIAL
-        ) as proxy,
+        Proxy([tls_endpoint(origin, host)], upstream=upstream(name=name), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -87,9 +68,7 @@ def test_post_is_retried_after_a_failed_handshake() -> None:
     with (
         tls_origin(response_script(response()), STRANGER) as bad,
         tls_origin(response_script(response())) as good,
-        Proxy(
-            [tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL
-        ) as proxy,
+        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(4):
@@ -120,9 +99,7 @@ def test_no_fallback_to_plain_text() -> None:
 def test_verify_false_accepts_any_certificate() -> None:
     with (
         tls_origin(response_script(response()), STRANGER) as origin,
-        Proxy(
-            [tls_endpoint(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL
-        ) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -133,9 +110,7 @@ def test_verify_false_accepts_any_certificate() -> None:
 def test_backend_can_require_a_client_certificate(certificate: str) -> None:
     with (
         tls_origin(response_script(response()), asks=True) as origin,
-        Proxy(
-            [tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=MATERIAL
-        ) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=MATERIAL) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)

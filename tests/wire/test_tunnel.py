@@ -247,9 +247,7 @@ def test_backend_close_ends_the_tunnel() -> None:
         until(lambda: proxy.clients == 0)
 
 
-def test_write_only_client_learns_that_the_tunnel_has_closed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_write_only_client_learns_that_the_tunnel_has_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The long lingering close used for responses would discard its data for 30 seconds."""
     monkeypatch.setattr(http1, "LINGER_S", 1.0)
     monkeypatch.setattr(http1, "LINGER_MAX_S", 1e6)
@@ -269,9 +267,7 @@ def test_write_only_client_learns_that_the_tunnel_has_closed(
         until(lambda: is_refused(sock), "a word")
 
 
-def test_sending_client_can_still_read_the_rest_of_a_closed_tunnel(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_sending_client_can_still_read_the_rest_of_a_closed_tunnel(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http1, "LINGER_S", 0.1)
     big = bytes(50_000)
 
@@ -279,11 +275,7 @@ def test_sending_client_can_still_read_the_rest_of_a_closed_tunnel(
         connection.request()
         connection.send(SWITCHING + big)
 
-    with (
-        Origin(script) as origin,
-        Proxy([origin]) as proxy,
-        open_tunnel(proxy, slowly=True) as sock,
-    ):
+    with Origin(script) as origin, Proxy([origin]) as proxy, open_tunnel(proxy, slowly=True) as sock:
         until(lambda: not proxy.running, "the tunnel's end")
         for _ in range(3):
             proxy.await_ticks(2)

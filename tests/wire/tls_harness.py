@@ -11,23 +11,8 @@ from typing import NamedTuple
 import trustme
 from cryptography import x509
 
-from lb.model import (
-    CertificateRef,
-    Endpoint,
-    Listener,
-    ListenerTls,
-    Upstream,
-    UpstreamTls,
-)
-from wire.harness import (
-    LISTENER,
-    Connection,
-    Origin,
-    Proxy,
-    read_response,
-    response,
-    response_script,
-)
+from lb.model import CertificateRef, Endpoint, Listener, ListenerTls, Upstream, UpstreamTls
+from wire.harness import LISTENER, Connection, Origin, Proxy, read_response, response, response_script
 
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 CA = trustme.CA()
@@ -49,9 +34,7 @@ MATERIAL = {
     "ca": CA.cert_pem.bytes(),
     "other": OTHER_CA.cert_pem.bytes(),
 }
-TLS = ListenerTls(
-    (CertificateRef("a", ("a.example",)), CertificateRef("wild", ("*.wild.example",)))
-)
+TLS = ListenerTls((CertificateRef("a", ("a.example",)), CertificateRef("wild", ("*.wild.example",))))
 REQUIRE = replace(TLS, client_auth="require", client_ca="ca")
 
 
@@ -61,9 +44,7 @@ class Served(NamedTuple):
 
 
 @contextmanager
-def serving(
-    tls: ListenerTls = TLS, listener: Listener = LISTENER, **more: object
-) -> Iterator[Served]:
+def serving(tls: ListenerTls = TLS, listener: Listener = LISTENER, **more: object) -> Iterator[Served]:
     """Run a TLS listener in front of a backend that returns `ok`."""
     with (
         Origin(response_script(response())) as origin,
@@ -89,10 +70,7 @@ def connected(
 ) -> Iterator[ssl.SSLSocket]:
     context = context or trusting_context()
     context.check_hostname = False
-    with (
-        proxy.connect() as raw,
-        context.wrap_socket(raw, server_hostname=name, session=session) as sock,
-    ):
+    with proxy.connect() as raw, context.wrap_socket(raw, server_hostname=name, session=session) as sock:
         yield sock
 
 

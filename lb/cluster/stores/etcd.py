@@ -55,9 +55,7 @@ class EtcdJournal:
         self, location: StoreLocation, password: str = "", tls: ssl.SSLContext | None = None
     ) -> None:
         self._servers = [f"http{'s' if tls else ''}://{server}" for server in location.servers]
-        self._server_index = secrets.randbelow(
-            len(location.servers)
-        )  # Spread instances across the servers.
+        self._server_index = secrets.randbelow(len(location.servers))  # Spread instances across the servers.
         self._prefix = f"{location.path}/"
         self._user = location.user
         self._password = password
@@ -124,11 +122,7 @@ class EtcdJournal:
 
     async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         """Yield entries from revision `start` on. Return when a new range read is needed."""
-        request = {
-            **self._entries_key_range(),
-            "start_revision": str(start),
-            "filters": ["NODELETE"],
-        }
+        request = {**self._entries_key_range(), "start_revision": str(start), "filters": ["NODELETE"]}
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_TIMEOUT_S)
         body = {"create_request": request}
         try:
@@ -176,27 +170,20 @@ class EtcdJournal:
                 chunk = await self._range(key=self._chunk_key(manifest["name"], number))
                 parts += [b64decode(kv["value"]) for kv in chunk]
             if len(parts) == manifest["chunks"]:
-                return StoredSnapshot(
-                    manifest["position"], b"".join(parts), int(kvs[0]["mod_revision"])
-                )
+                return StoredSnapshot(manifest["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
             if manifest["name"] == seen:  # A different name means that the snapshot was replaced.
                 raise StoreError(
-                    "parts of the cluster state snapshot in etcd are missing",
-                    "restore etcd from a backup",
+                    "parts of the cluster state snapshot in etcd are missing", "restore etcd from a backup"
                 )
             seen = manifest["name"]
         return None
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
-        assert len(data) <= SNAPSHOT_BYTES_MAX, (
-            "internal error: the cluster state is too large for etcd"
-        )
+        assert len(data) <= SNAPSHOT_BYTES_MAX, "internal error: the cluster state is too large for etcd"
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
-            await self._call(
-                "kv/put", {"key": self._chunk_key(name, number), "value": _to_base64(chunk)}
-            )
+            await self._call("kv/put", {"key": self._chunk_key(name, number), "value": _to_base64(chunk)})
         manifest = orjson.dumps({"position": position, "name": name, "chunks": len(chunks)})
         key = self._key("snapshot")
         same = {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": str(replaces)}
@@ -244,15 +231,11 @@ class EtcdJournal:
                 maybe_applied, reason = maybe_applied or error.maybe_applied, error.message
                 self._rotate_server()
             except StoreError as error:
-                if (
-                    maybe_applied
-                ):  # This server rejected it, but an earlier one may have applied it.
+                if maybe_applied:  # This server rejected it, but an earlier one may have applied it.
                     raise StoreUnavailable(error.message, error.hint) from None
                 raise
         raise StoreUnavailable(
-            reason,
-            "check that etcd is running, has a leader, and is reachable",
-            maybe_applied=maybe_applied,
+            reason, "check that etcd is running, has a leader, and is reachable", maybe_applied=maybe_applied
         )
 
     async def _call_current_server(self, path: str, body: Plain) -> Plain:
@@ -305,13 +288,9 @@ class EtcdJournal:
                 data = await response.read()
                 return response.status, orjson.loads(data)
         except aiohttp.ClientConnectorError as error:
-            raise StoreUnavailable(
-                f"cannot reach {at}: {error.os_error}", maybe_applied=False
-            ) from None
+            raise StoreUnavailable(f"cannot reach {at}: {error.os_error}", maybe_applied=False) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise StoreUnavailable(
-                f"{at} is not responding: {str(error) or type(error).__name__}"
-            ) from None
+            raise StoreUnavailable(f"{at} is not responding: {str(error) or type(error).__name__}") from None
 
     def _post(
         self, path: str, body: Plain, timeout: aiohttp.ClientTimeout

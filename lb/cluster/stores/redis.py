@@ -75,9 +75,7 @@ class RedisJournal:
         )
         self._log = f"{location.path}/log"
         self._snapshot = f"{location.path}/snapshot"
-        self._settings_checked = (
-            False  # The settings were checked since the last connection failure.
-        )
+        self._settings_checked = False  # The settings were checked since the last connection failure.
 
     async def open(self) -> None:
         await self.last_position()
@@ -99,9 +97,7 @@ class RedisJournal:
                 raise EntriesCompacted
             yield first
         while True:
-            page = await self._read_entries(
-                start + 1, PAGE_ENTRIES
-            ) or await self._wait_for_entries(start)
+            page = await self._read_entries(start + 1, PAGE_ENTRIES) or await self._wait_for_entries(start)
             if page and page[0].position != start + 1:
                 raise EntriesCompacted
             if page:
@@ -133,9 +129,7 @@ class RedisJournal:
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         return bool(
-            await self._call(
-                self._redis.eval(SAVE_SCRIPT, 1, self._snapshot, replaces, position, data)
-            )
+            await self._call(self._redis.eval(SAVE_SCRIPT, 1, self._snapshot, replaces, position, data))
         )
 
     # --- Calls --------------------------------------------------------------------------------
@@ -165,9 +159,7 @@ class RedisJournal:
                 self._settings_checked = False  # The server may return with different settings.
                 return StoreUnavailable(message, "check that Redis is running and reachable")
             case ResponseError() if "MISCONF" in str(error):
-                return StoreFull(
-                    f"Redis cannot write to its disk: {error}", "check the store's log"
-                )
+                return StoreFull(f"Redis cannot write to its disk: {error}", "check the store's log")
             case _:
                 return StoreError(message, "see docs/how-to/external-stores.md")
 

@@ -70,9 +70,7 @@ class ZooKeeperJournal:
             timeout=SESSION_TIMEOUT_S,
             connection_retry=_retry_forever_policy(),
             auth_data=[("digest", f"{location.user}:{password}")] if location.user else None,
-            default_acl=[make_digest_acl(location.user, password, all=True)]
-            if location.user
-            else None,
+            default_acl=[make_digest_acl(location.user, password, all=True)] if location.user else None,
             use_ssl=tls is not None,
             logger=_silent_logger(),
             **{key: name or None for key, name in files.items()},
@@ -160,10 +158,7 @@ class ZooKeeperJournal:
         except zk.NoNodeError:
             raise EntriesCompacted from None
         positions = (epoch * EPOCH_SIZE + number + 1 for number in numbers)
-        return [
-            JournalEntry(position, data)
-            for position, (data, _) in zip(positions, found, strict=True)
-        ]
+        return [JournalEntry(position, data) for position, (data, _) in zip(positions, found, strict=True)]
 
     async def _wait_for_znode(self, node: str) -> None:
         """Wait until the znode exists, for at most `WATCH_TIMEOUT_S`."""
@@ -212,10 +207,7 @@ class ZooKeeperJournal:
             try:
                 text, stat = await self._call("get", f"{self._root}/snapshot")
                 manifest = json.loads(text)
-                names = [
-                    self._chunk_path(manifest["name"], number)
-                    for number in range(manifest["chunks"])
-                ]
+                names = [self._chunk_path(manifest["name"], number) for number in range(manifest["chunks"])]
                 chunks = [(await self._call("get", name))[0] for name in names]
             except zk.NoNodeError:
                 if await self._call("exists", f"{self._root}/snapshot") is None:
@@ -236,9 +228,7 @@ class ZooKeeperJournal:
             else:
                 await self._call("create", f"{self._root}/snapshot", manifest)
         except (zk.BadVersionError, zk.NodeExistsError):
-            await self._delete_znodes(
-                [self._chunk_path(name, number) for number in range(len(chunks))]
-            )
+            await self._delete_znodes([self._chunk_path(name, number) for number in range(len(chunks))])
             return False
         await self._delete_znodes([f"{self._root}/snapshots/{each}" for each in before])
         if position % EPOCH_SIZE >= EPOCH_ENTRIES:
@@ -311,9 +301,7 @@ class ZooKeeperJournal:
         if isinstance(error, UNAVAILABLE_ERRORS):
             return StoreUnavailable(message, "check that ZooKeeper is running and has a quorum")
         return StoreError(
-            message,
-            "check cluster.store and cluster.store_password, and see "
-            "docs/how-to/external-stores.md",
+            message, "check cluster.store and cluster.store_password, and see docs/how-to/external-stores.md"
         )
 
 

@@ -22,13 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
 
-from lb.cluster.transport.frames import (
-    BODY_BYTES_MAX,
-    BadFrameError,
-    FrameKind,
-    FrameReader,
-    encode_frame,
-)
+from lb.cluster.transport.frames import BODY_BYTES_MAX, BadFrameError, FrameKind, FrameReader, encode_frame
 from lb.cluster.transport.handshake import (
     AuthMode,
     ClientHandshake,
@@ -78,12 +72,7 @@ class PeerUnreachable(AccordError):  # noqa: N818  # Named after the state.
     """
 
     def __init__(
-        self,
-        message: str,
-        *,
-        sent: bool = False,
-        tls_untrusted: bool = False,
-        dns_failed: bool = False,
+        self, message: str, *, sent: bool = False, tls_untrusted: bool = False, dns_failed: bool = False
     ) -> None:
         super().__init__(message)
         self.sent = sent
@@ -134,9 +123,7 @@ class PeerConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._calls: dict[int, asyncio.Future[Plain]] = {}
         self._last_call_id = 0
-        self._buffered: list[bytes] | None = (
-            None  # Frames buffered after the first of this iteration.
-        )
+        self._buffered: list[bytes] | None = None  # Frames buffered after the first of this iteration.
         self._buffered_bytes = 0
         self._written = 0  # Total bytes of all frames written.
         self._flushed = 0  # How many of those bytes had been flushed at the last check.
@@ -174,9 +161,7 @@ class PeerConnection(asyncio.Protocol):
         self._peers.on_connection_made(self)
         if isinstance(self._handshake, ClientHandshake):
             fingerprint = cert_fingerprint(tls.getpeercert(binary_form=True) or b"")
-            self._write_frame(
-                FrameKind.HELLO, self._handshake.build_hello(self._purpose, fingerprint)
-            )
+            self._write_frame(FrameKind.HELLO, self._handshake.build_hello(self._purpose, fingerprint))
 
     def data_received(self, data: bytes) -> None:
         """Dispatch every complete frame."""
@@ -188,8 +173,7 @@ class PeerConnection(asyncio.Protocol):
                 handler = self._handlers.get(kind)
                 if handler is None:
                     raise Refusal(
-                        "garbage",
-                        f"the peer violated the cluster protocol: unexpected frame of type {kind}",
+                        "garbage", f"the peer violated the cluster protocol: unexpected frame of type {kind}"
                     )
                 self.last_contact = self.last_byte_at
                 handler(body)
@@ -226,9 +210,7 @@ class PeerConnection(asyncio.Protocol):
     @property
     def peer(self) -> PeerIdentity:
         """The identity that the peer presented. It is verified once the connection is open."""
-        assert self._handshake.peer is not None, (
-            "internal error: the cluster handshake is incomplete"
-        )
+        assert self._handshake.peer is not None, "internal error: the cluster handshake is incomplete"
         return self._handshake.peer
 
     @property
@@ -262,9 +244,7 @@ class PeerConnection(asyncio.Protocol):
     @property
     def is_same_cluster(self) -> bool:
         """Whether both ends are members of the same cluster."""
-        return (
-            self.local.is_member and self.peer.is_member and self.local.cluster == self.peer.cluster
-        )
+        return self.local.is_member and self.peer.is_member and self.local.cluster == self.peer.cluster
 
     @property
     def queued_bytes(self) -> int:
@@ -276,10 +256,7 @@ class PeerConnection(asyncio.Protocol):
     def send(self, data: bytes) -> bool:
         """Send a consensus message. Return False if not open or if the send buffer is full."""
         assert len(data) <= BODY_BYTES_MAX, "internal error: a Raft message is too large"
-        if (
-            self.state is not ConnectionState.OPEN
-            or self.queued_bytes + len(data) > QUEUE_BYTES_MAX
-        ):
+        if self.state is not ConnectionState.OPEN or self.queued_bytes + len(data) > QUEUE_BYTES_MAX:
             return False
         self._write_frame(FrameKind.RAFT, data)
         return True
@@ -309,8 +286,7 @@ class PeerConnection(asyncio.Protocol):
         assert len(name) <= METHOD_CHARS_MAX, "internal error: a cluster call's name is too long"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
             raise InternalError(
-                f"the {method} call is too large ({len(body)} bytes) to send to another "
-                "cluster member"
+                f"the {method} call is too large ({len(body)} bytes) to send to another cluster member"
             )
         if self.state is not ConnectionState.OPEN:
             raise PeerUnreachable(f"the cluster connection to {self.address} is closed")
@@ -334,8 +310,7 @@ class PeerConnection(asyncio.Protocol):
                 call_id,
                 CallRefused(
                     "too-large",
-                    f"the response is too large ({len(body)} bytes) to send to another "
-                    "cluster member",
+                    f"the response is too large ({len(body)} bytes) to send to another cluster member",
                 ),
             )
         elif self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
@@ -361,9 +336,7 @@ class PeerConnection(asyncio.Protocol):
         self.state, self.reason, self.closed_at = ConnectionState.CLOSED, reason, self._loop.time()
         for future in self._calls.values():
             if not future.done():
-                future.set_exception(
-                    PeerUnreachable(f"lost the connection to {self.address}", sent=True)
-                )
+                future.set_exception(PeerUnreachable(f"lost the connection to {self.address}", sent=True))
         self._calls.clear()
         if self._transport is not None:
             self._flush_frames()
@@ -398,20 +371,14 @@ class PeerConnection(asyncio.Protocol):
         welcome = self._handshake.handle_hello(body)
         self._check_cert_name()
         self._write_frame(FrameKind.WELCOME, welcome)
-        self._handlers = {
-            FrameKind.PROOF: self._on_client_proof,
-            FrameKind.REFUSED: self._on_refused,
-        }
+        self._handlers = {FrameKind.PROOF: self._on_client_proof, FrameKind.REFUSED: self._on_refused}
 
     def _on_welcome(self, body: bytes) -> None:
         assert isinstance(self._handshake, ClientHandshake)
         proof = self._handshake.handle_welcome(body)
         self._check_cert_name()
         self._write_frame(FrameKind.PROOF, proof)
-        self._handlers = {
-            FrameKind.PROOF: self._on_server_proof,
-            FrameKind.REFUSED: self._on_refused,
-        }
+        self._handlers = {FrameKind.PROOF: self._on_server_proof, FrameKind.REFUSED: self._on_refused}
 
     def _on_client_proof(self, body: bytes) -> None:
         assert isinstance(self._handshake, ServerHandshake)
@@ -425,10 +392,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _check_cert_name(self) -> None:
         """With CA-signed certificates, check the claimed name before the claim is used."""
-        if (
-            self._handshake.local.mode is AuthMode.CERTIFICATES
-            and self.peer.name not in self.cert_names
-        ):
+        if self._handshake.local.mode is AuthMode.CERTIFICATES and self.peer.name not in self.cert_names:
             raise Refusal(
                 "wrong-name",
                 "the cluster member's certificate is for "

@@ -178,9 +178,7 @@ class Greeting:
 def _encode_greeting(local: HandshakeParams, purpose: ConnectionPurpose) -> bytes:
     text = local.claim.to_bytes()
     oldest, newest = local.claim.protocol
-    header = _GREETING.pack(
-        MAGIC, oldest, newest, local.mode, purpose, local.boot_id, local.nonce, len(text)
-    )
+    header = _GREETING.pack(MAGIC, oldest, newest, local.mode, purpose, local.boot_id, local.nonce, len(text))
     return header + text
 
 
@@ -213,13 +211,9 @@ class _Handshake:
             )
         if greeting.boot_id == local.boot_id:
             raise Refusal(
-                "ourselves",
-                "the address of the other cluster member belongs to this instance itself",
+                "ourselves", "the address of the other cluster member belongs to this instance itself"
             )
-        if claim.is_member and (claim.cluster, claim.member) == (
-            local.claim.cluster,
-            local.claim.member,
-        ):
+        if claim.is_member and (claim.cluster, claim.member) == (local.claim.cluster, local.claim.member):
             raise Refusal(
                 "same-member",
                 f"{claim.name} has the same member ID as {local.claim.name}",
@@ -241,9 +235,7 @@ class _Handshake:
     def _compute_proof(self, secret: bytes, role: bytes) -> bytes:
         """Return the transcript's HMAC for the role `role`: b"dialer" or b"answerer"."""
         sizes = struct.pack("<II", len(self._hello), len(self._welcome))
-        transcript = hashlib.sha256(
-            sizes + self._hello + self._welcome + self._certificate
-        ).digest()
+        transcript = hashlib.sha256(sizes + self._hello + self._welcome + self._certificate).digest()
         return hmac.digest(secret, _LABEL + role + transcript, "sha256")
 
 

@@ -35,12 +35,9 @@ SEGMENT_BYTES: Final = 1220  # A TCP MSS that fits any path; some silently drop 
 
 _RESOURCE_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 COPIED_DATA_DIR_HINT: Final = (
-    "one of the two data_dirs is a copy: empty the copied directory, and restart its "
-    "instance to rejoin"
+    "one of the two data_dirs is a copy: empty the copied directory, and restart its instance to rejoin"
 )
-DUPLICATE_REPORT_S: Final = (
-    10.0  # Seconds for which a duplicate is reported; it retries about every second.
-)
+DUPLICATE_REPORT_S: Final = 10.0  # Seconds for which a duplicate is reported; it retries about every second.
 
 
 class PeerListener:
@@ -158,9 +155,7 @@ class PeerListener:
         connection, connected = self._make_connection(host, contexts.fingerprint), False
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                await self._loop.connect_accepted_socket(
-                    lambda: connection, sock, ssl=contexts.server
-                )
+                await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=contexts.server)
                 connected = True
                 await asyncio.shield(connection.handshake_done)
             if connection.state is ConnectionState.OPEN:
@@ -175,9 +170,7 @@ class PeerListener:
             # With CA-signed certificates, a silent disconnect means that the peer rejected ours. In
             # the other modes, it is only a check of whether the port is open.
             if isinstance(error, ssl.SSLError) or self._security.mode is AuthMode.CERTIFICATES:
-                self._log_once(
-                    "tls", host, f"TLS handshake with {host} failed: {describe_tls_error(error)}"
-                )
+                self._log_once("tls", host, f"TLS handshake with {host} failed: {describe_tls_error(error)}")
         finally:
             if not connected:
                 connection.abandon_connect()
@@ -205,18 +198,10 @@ class DuplicateMembers:
     def refuse(self, name: str) -> Refusal:
         """Record a duplicate of member `name`, and return the refusal to send to it."""
         self._refused_at[name] = self._now()
-        return Refusal(
-            "second", f"{name} is already running at its registered address", COPIED_DATA_DIR_HINT
-        )
+        return Refusal("second", f"{name} is already running at its registered address", COPIED_DATA_DIR_HINT)
 
     def describe_recent(self) -> str:
         """Describe recently rejected duplicates for the operator, or return an empty string."""
         since = self._now() - DUPLICATE_REPORT_S
-        names = ", ".join(
-            sorted(name for name, at in tuple(self._refused_at.items()) if at > since)
-        )
-        return (
-            f"rejected a second process that claims to be {names}: {COPIED_DATA_DIR_HINT}"
-            if names
-            else ""
-        )
+        names = ", ".join(sorted(name for name, at in tuple(self._refused_at.items()) if at > since))
+        return f"rejected a second process that claims to be {names}: {COPIED_DATA_DIR_HINT}" if names else ""

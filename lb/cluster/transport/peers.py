@@ -87,9 +87,7 @@ WRITE_STALL_TIMEOUT_S: Final = 5.0
 LINGER_S: Final = 1.0  # Seconds that a closed connection has to flush its buffer.
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
-STABLE_AFTER_S: Final = (
-    5.0  # A connection that lasts this many seconds resets the reconnect backoff.
-)
+STABLE_AFTER_S: Final = 5.0  # A connection that lasts this many seconds resets the reconnect backoff.
 CERT_CHECK_INTERVAL_S: Final = 2.0  # Seconds between checks of the certificate files.
 CERT_FAILURES_MAX: Final = 5  # Consecutive failed checks before a warning is logged.
 
@@ -144,9 +142,7 @@ class PeerTransport:
         self._listener = PeerListener(security, self._new_inbound_connection, self._log_once)
         self._links: dict[int, _PeerLink] = {}
         self._inbound: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
-        self._send_conns: dict[
-            int, PeerConnection
-        ] = {}  # The connection that `send` uses for each ID.
+        self._send_conns: dict[int, PeerConnection] = {}  # The connection that `send` uses for each ID.
         self._connections: set[PeerConnection] = set()
         self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialed.
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -171,9 +167,7 @@ class PeerTransport:
     @property
     def refusals(self) -> Mapping[int, PeerRefused]:
         """The reasons that current members gave for rejecting us, after they authenticated."""
-        return {
-            member: reason for member, reason in self._refusals.items() if member in self._links
-        }
+        return {member: reason for member, reason in self._refusals.items() if member in self._links}
 
     async def open(self, sock: socket.socket) -> None:
         """Take ownership of a listening socket and start accepting connections."""
@@ -240,9 +234,7 @@ class PeerTransport:
                 return await conn.call(method, params)
         except TimeoutError:
             source = to if isinstance(to, str) else self._name_of(to)
-            raise PeerTimeout(
-                f"{source} did not respond to the {method} call within {seconds:g} s"
-            ) from None
+            raise PeerTimeout(f"{source} did not respond to the {method} call within {seconds:g} s") from None
 
     # Callbacks from connections
 
@@ -276,14 +268,12 @@ class PeerTransport:
                     "data_dir, and start it again",
                 )
             raise Refusal(
-                "no-member",
-                f"{(local if peer.is_member else peer).name} has not joined the cluster yet",
+                "no-member", f"{(local if peer.is_member else peer).name} has not joined the cluster yet"
             )
         if self._is_duplicate_member(connection):
             raise self.duplicates.refuse(peer.name)
         callers = sum(
-            each.purpose is ConnectionPurpose.CALLS and not each.is_outbound
-            for each in self._connections
+            each.purpose is ConnectionPurpose.CALLS and not each.is_outbound for each in self._connections
         )
         if (
             not connection.is_outbound
@@ -292,8 +282,7 @@ class PeerTransport:
         ):
             raise Refusal(
                 "busy",
-                "too many connections from instances that are not cluster members (limit "
-                f"{CALLERS_MAX})",
+                f"too many connections from instances that are not cluster members (limit {CALLERS_MAX})",
             )
 
     def _is_duplicate_member(self, connection: PeerConnection) -> bool:
@@ -346,27 +335,18 @@ class PeerTransport:
             detail = f"{connection.local.name} does not support the call {method[:64]!r}"
             connection.send_call_error(call_id, CallRefused("unknown-method", detail))
         elif self._running >= INBOUND_CALLS_MAX:
-            detail = (
-                "too many calls are in progress between cluster members "
-                f"(limit {INBOUND_CALLS_MAX})"
-            )
+            detail = f"too many calls are in progress between cluster members (limit {INBOUND_CALLS_MAX})"
             connection.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
             task = self._start_task(self._run_handler(connection, call_id, method, params))
-            task.add_done_callback(
-                lambda done: self._on_handler_done(done, connection, call_id, method)
-            )
+            task.add_done_callback(lambda done: self._on_handler_done(done, connection, call_id, method))
 
     def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
         """Stop using a connection, and log and record the reason."""
         if reason is not None:
             self._log_refusal(connection, reason)
-            if (
-                reason.from_peer
-                and connection.authenticated
-                and connection.peer.member in self._links
-            ):
+            if reason.from_peer and connection.authenticated and connection.peer.member in self._links:
                 why = PeerRefused(reason.code, reason.message, reason.hint)
                 self._refusals[connection.peer.member] = why
         if not connection.is_peer_known:
@@ -390,9 +370,7 @@ class PeerTransport:
             try:
                 addresses, expected = await self._resolve(link.address), (link.member, link.name)
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    connection = await self._dial(
-                        link.address, addresses, ConnectionPurpose.LINK, expected
-                    )
+                    connection = await self._dial(link.address, addresses, ConnectionPurpose.LINK, expected)
             except TimeoutError:
                 self._log_unreachable(link, f"{link.address}: no response")
             except (PeerUnreachable, OperatorError) as error:
@@ -432,9 +410,7 @@ class PeerTransport:
         failure = PeerUnreachable(f"{address} did not resolve to an address")
         refused = True
         for number, (host, port) in enumerate(addresses, 1):
-            connection = PeerConnection(
-                self, ClientHandshake(self._handshake_params()), purpose, address
-            )
+            connection = PeerConnection(self, ClientHandshake(self._handshake_params()), purpose, address)
             if expected is not None:
                 self._expected[connection] = expected
             try:
@@ -445,15 +421,11 @@ class PeerTransport:
                     await self._connect(connection, host, port)
             except OSError as error:  # Includes TimeoutError.
                 untrusted = isinstance(error, ssl.SSLCertVerificationError)
-                failure = PeerUnreachable(
-                    f"{address}: {describe_tls_error(error)}", tls_untrusted=untrusted
-                )
+                failure = PeerUnreachable(f"{address}: {describe_tls_error(error)}", tls_untrusted=untrusted)
                 refused = refused and isinstance(error, ConnectionRefusedError)
                 if isinstance(error, ssl.SSLError):  # TLS errors need an operator, so log them.
                     self._log_once(
-                        "tls",
-                        address,
-                        f"TLS handshake with {address} failed: {describe_tls_error(error)}",
+                        "tls", address, f"TLS handshake with {address} failed: {describe_tls_error(error)}"
                     )
                 continue
             if connection.state is ConnectionState.OPEN:
@@ -467,9 +439,7 @@ class PeerTransport:
                 if uses_ca or connection.is_peer_known
                 else " without sending data: check whether it uses `cluster.tls`"
             )
-            failure = PeerUnreachable(
-                f"{address} closed the connection{detail}", tls_untrusted=uses_ca
-            )
+            failure = PeerUnreachable(f"{address} closed the connection{detail}", tls_untrusted=uses_ca)
             refused = False
         if refused and expected is not None:  # Every resolved address refused the connection.
             self._on_connection_refused(expected[0])
@@ -507,8 +477,7 @@ class PeerTransport:
         found = await self._resolver.resolve(address)
         if self._security.mode is AuthMode.NONE and not all(is_loopback(host) for host, _ in found):
             raise OperatorError(
-                f"{address} is not a loopback address, and the cluster has neither TLS nor a "
-                "secret",
+                f"{address} is not a loopback address, and the cluster has neither TLS nor a secret",
                 "set `cluster.tls` or `cluster.secret`",
             )
         return found
@@ -557,15 +526,11 @@ class PeerTransport:
         self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
             log.error(
-                "handling the call %s from another cluster member failed; this is a bug",
-                method,
-                exc_info=bug,
+                "handling the call %s from another cluster member failed; this is a bug", method, exc_info=bug
             )
             connection.send_call_error(
                 call_id,
-                CallRefused(
-                    "bug", f"{method} failed; see the log of the member that handled the call"
-                ),
+                CallRefused("bug", f"{method} failed; see the log of the member that handled the call"),
             )
 
     # Connection monitoring
@@ -590,23 +555,17 @@ class PeerTransport:
                 if before < connection.created_at + STABLE_AFTER_S <= now:
                     # An inbound peer may share its host with an unknown client, whose messages
                     # should stay suppressed. Reset the address only for outbound connections.
-                    self._forget_logged(
-                        connection.peer.name, connection.address * connection.is_outbound
-                    )
+                    self._forget_logged(connection.peer.name, connection.address * connection.is_outbound)
                 self._check_connection(connection, now, claim)
                 conn = self._send_conns.get(connection.peer.member)
                 if pings and (connection.is_outbound or conn is connection):
                     connection.ping()  # One ping and its pong show both ends to be alive.
 
-    def _check_connection(
-        self, connection: PeerConnection, now: float, claim: PeerIdentity
-    ) -> None:
+    def _check_connection(self, connection: PeerConnection, now: float, claim: PeerIdentity) -> None:
         local, name = connection.local, connection.peer.name
         if now - connection.last_byte_at > IDLE_TIMEOUT_S:
             self._log_once(
-                "silent",
-                name,
-                f"{name} has been unresponsive for {now - connection.last_byte_at:.1f} s",
+                "silent", name, f"{name} has been unresponsive for {now - connection.last_byte_at:.1f} s"
             )
             connection.abort()
         elif connection.write_stall_s(now) > WRITE_STALL_TIMEOUT_S:
@@ -626,12 +585,9 @@ class PeerTransport:
                 changed = await asyncio.to_thread(self._security.reload)
             except OperatorError as error:
                 failures += 1
-                if (
-                    failures == CERT_FAILURES_MAX
-                ):  # Earlier failures may be due to a replacement in progress.
+                if failures == CERT_FAILURES_MAX:  # Earlier failures may be due to a replacement in progress.
                     log.warning(
-                        "cannot reload the cluster certificates; keeping the previous ones: %s",
-                        error.summary,
+                        "cannot reload the cluster certificates; keeping the previous ones: %s", error.summary
                     )
                 continue
             failures = 0
@@ -690,15 +646,8 @@ class PeerTransport:
         # Never deduplicate by an unauthenticated name, because a client can invent any number.
         claimed = connection.peer.name if connection.is_peer_known else ""
         source = claimed if connection.authenticated else connection.address
-        label = (
-            source
-            if source == claimed or not claimed
-            else f"{source}, which claims to be {claimed}"
-        )
-        text = (
-            f"{label} "
-            f"{'rejects this instance' if reason.from_peer else 'is refused'}: {reason.message}"
-        )
+        label = source if source == claimed or not claimed else f"{source}, which claims to be {claimed}"
+        text = f"{label} {'rejects this instance' if reason.from_peer else 'is refused'}: {reason.message}"
         self._log_once(reason.code, source, text + (f" ({reason.hint})" if reason.hint else ""))
 
     def _log_once(self, cause: str, source: str, text: str) -> None:

@@ -102,9 +102,7 @@ class PeerCredentials:
         """Use mutual TLS with the cluster CA. Raise OperatorError if the files are unusable."""
         files = TlsFiles(cert, key, ca)
         loaded = files.read()
-        return cls(
-            AuthMode.CERTIFICATES, _mutual_tls_contexts(*loaded), files=files, _loaded=loaded
-        )
+        return cls(AuthMode.CERTIFICATES, _mutual_tls_contexts(*loaded), files=files, _loaded=loaded)
 
     def reload(self) -> bool:
         """
@@ -122,8 +120,7 @@ class PeerCredentials:
         """Switch to the credentials of a new config. Raise OperatorError if the mode differs."""
         if other.mode is not self.mode:
             raise OperatorError(
-                "changing the cluster's authentication method (secret, TLS, none) requires a "
-                "restart",
+                "changing the cluster's authentication method (secret, TLS, none) requires a restart",
                 "restart the instances one after another",
             )
         self.secrets, self.files, self._loaded = other.secrets, other.files, other._loaded
@@ -137,21 +134,14 @@ def cert_fingerprint(certificate: bytes) -> bytes:
 
 def cert_names(certificate: dict[str, Any]) -> tuple[str, ...]:
     """Return the common name and DNS subject alternative names of a verified certificate."""
-    common = [
-        value
-        for part in certificate.get("subject", ())
-        for key, value in part
-        if key == "commonName"
-    ]
+    common = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
     others = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
     return tuple(dict.fromkeys([*common, *others]))
 
 
 def _validate_secrets(secrets: tuple[bytes, ...]) -> None:
     if not secrets or not all(secrets):
-        raise OperatorError(
-            "the cluster secret is empty", "generate one with `openssl rand -hex 32`"
-        )
+        raise OperatorError("the cluster secret is empty", "generate one with `openssl rand -hex 32`")
     if len(secrets) > SECRETS_MAX:
         raise OperatorError(
             f"too many cluster secrets ({len(secrets)})",
@@ -179,20 +169,14 @@ def _self_signed_contexts() -> TlsContexts:
         .sign(key, hashes.SHA256())
     )
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    server, client = (
-        _new_tls_context(ssl.PROTOCOL_TLS_SERVER),
-        _new_tls_context(ssl.PROTOCOL_TLS_CLIENT),
-    )
+    server, client = (_new_tls_context(ssl.PROTOCOL_TLS_SERVER), _new_tls_context(ssl.PROTOCOL_TLS_CLIENT))
     load_cert_and_key(server, cert.public_bytes(Encoding.PEM) + secret)
     return TlsContexts(server, client, cert_fingerprint(cert.public_bytes(Encoding.DER)))
 
 
 def _mutual_tls_contexts(pair: CertKeyPair, ca: CaBundle) -> TlsContexts:
     """Create mutual TLS contexts that present `pair` and trust only the cluster CA."""
-    server, client = (
-        _new_tls_context(ssl.PROTOCOL_TLS_SERVER),
-        _new_tls_context(ssl.PROTOCOL_TLS_CLIENT),
-    )
+    server, client = (_new_tls_context(ssl.PROTOCOL_TLS_SERVER), _new_tls_context(ssl.PROTOCOL_TLS_CLIENT))
     try:
         for context in (server, client):
             # These contexts do not load the system's CA certificates.
@@ -221,9 +205,7 @@ def describe_tls_error(error: OSError) -> str:
     reason = getattr(error, "reason", None) or ""
     if getattr(error, "verify_code", 0) in _SELF_SIGNED_CODES:
         reason = "UNVOUCHED"
-    fallback = (
-        "no response" if isinstance(error, TimeoutError) else "the connection was interrupted"
-    )
+    fallback = "no response" if isinstance(error, TimeoutError) else "the connection was interrupted"
     return _TLS_ERROR_TEXTS.get(reason) or error.strerror or str(error) or fallback
 
 

@@ -187,13 +187,10 @@ def order_certificate(request: dict[str, Any]) -> dict[str, str]:
     placed = ca.new_order(make_csr(key, [request["name"]]))
     for each in placed.authorizations:
         if each.body.status == messages.STATUS_PENDING:
-            http01 = [
-                one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)
-            ]
+            http01 = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
             if not http01:
                 raise errors.Error(
-                    "the CA does not offer the HTTP-01 challenge, the only type that Accord "
-                    "supports"
+                    "the CA does not offer the HTTP-01 challenge, the only type that Accord supports"
                 )
             with _ignore_out_of_order(net):
                 ca.answer_challenge(http01[0], http01[0].response(signer))

@@ -45,9 +45,7 @@ PART: Final = "control/acme/renewal"
 SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
 POLL_S: Final = 1.0
 RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
-BACKOFF_RECHECK_S: Final = (
-    20.0  # The same during a backoff, when another member may obtain the certificate.
-)
+BACKOFF_RECHECK_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 PEER_TIMEOUT_S: Final = 3.0
 ORDER_TIMEOUT_S: Final = 180.0
 LOCK_TTL_S: Final = ORDER_TIMEOUT_S + 30  # TTL of the lock. After it, another member may try.
@@ -65,9 +63,7 @@ EXPIRING_BACKOFF_MIN_S: Final = 60.0  # Before an expiry, a pause is at most hal
 # After an expiry, a pause is at most a quarter of the time since then. Names that have moved
 # elsewhere expire too, so it has to grow again and stay within five failures an hour.
 EXPIRED_BACKOFF_MIN_S: Final = 900.0
-RELOAD_FAILURES_MAX: Final = (
-    4  # A reload caps the failure count at this value: a backoff of one hour.
-)
+RELOAD_FAILURES_MAX: Final = 4  # A reload caps the failure count at this value: a backoff of one hour.
 
 RESERVED_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
 WRITE_ERRORS: Final = (OSError, NotDurableError)
@@ -134,11 +130,7 @@ def most_urgent_hostname(
             return False, 0, ends
         return failure.in_backoff(now, pair), failure.count + failure.transient, ends
 
-    return min(
-        (name for name, pair in pairs.items() if needs_renewal(pair, now)),
-        key=priority,
-        default=None,
-    )
+    return min((name for name, pair in pairs.items() if needs_renewal(pair, now)), key=priority, default=None)
 
 
 def is_locked_for_order(lock: Lock | None, now: float) -> bool:
@@ -179,9 +171,7 @@ class AcmeManager:
         self._files_cache: dict[str, tuple[str, str]] = {}
         self._failures: dict[str, OrderFailure] = {}
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
-        self._waiting_since: dict[
-            str, float
-        ] = {}  # When each hostname began to wait for other members.
+        self._waiting_since: dict[str, float] = {}  # When each hostname began to wait for other members.
 
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
@@ -217,13 +207,9 @@ class AcmeManager:
         while True:
             await asyncio.sleep(POLL_S)
             now = self._clock()
-            self._next_check = {
-                name: until for name, until in self._next_check.items() if until > now
-            }
+            self._next_check = {name: until for name, until in self._next_check.items() if until > now}
             pairs = {
-                name: self._usable_cert(name)
-                for name in self._cert_paths()
-                if name not in self._next_check
+                name: self._usable_cert(name) for name in self._cert_paths() if name not in self._next_check
             }
             failures = {name: known for name in pairs if (known := self._last_failure(name))}
             name = most_urgent_hostname(pairs, failures, self._wall_clock())
@@ -259,9 +245,7 @@ class AcmeManager:
             return
         held = reply.locks.get(lock)
         if reply.refusal is not None or held is None:
-            if not is_locked_for_order(
-                held, self._wall_clock()
-            ):  # If it is, copy its result next time.
+            if not is_locked_for_order(held, self._wall_clock()):  # If it is, copy its result next time.
                 reason = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
                 await self._order_without_lock(name, account, reason)
             return
@@ -297,9 +281,7 @@ class AcmeManager:
     def _in_backoff(self, name: str) -> bool:
         """Return whether the hostname is in backoff after a failed order."""
         failure = self._last_failure(name)
-        return failure is not None and failure.in_backoff(
-            self._wall_clock(), self._usable_cert(name)
-        )
+        return failure is not None and failure.in_backoff(self._wall_clock(), self._usable_cert(name))
 
     def _next_check_delay(self, name: str) -> float:
         """Return the seconds until the next check of a hostname, at most the remaining backoff."""
@@ -317,9 +299,7 @@ class AcmeManager:
         if a member cannot serve the challenge yet.
         """
         ours = self._served_cert(name)
-        responses = await self._cluster.call_all_members(
-            "certificate", {"name": name}, PEER_TIMEOUT_S
-        )
+        responses = await self._cluster.call_all_members("certificate", {"name": name}, PEER_TIMEOUT_S)
         for member, response in responses.items():
             if response.get("ends", 0.0) > (ours.not_after if ours else 0.0):
                 pem = account.decrypt(response["pair"], name)
@@ -365,9 +345,7 @@ class AcmeManager:
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
             pem = _issuer_comment(acme.directory) + (await _run_order_process(request)).encode()
-            if not await self._install_certificate(name, pem) and self._is_configured(
-                name, acme.directory
-            ):
+            if not await self._install_certificate(name, pem) and self._is_configured(name, acme.directory):
                 raise OperatorError(
                     "the issued certificate is expired or about to expire; check the system clock"
                 )
@@ -419,9 +397,7 @@ class AcmeManager:
         self._waiting_since.pop(name, None)
         failures = {**self._failures, name: failure}
         self._failures = {key: each for key, each in failures.items() if each and key in files}
-        self._certificates.failed = {
-            files[key]: each.reason for key, each in self._failures.items()
-        }
+        self._certificates.failed = {files[key]: each.reason for key, each in self._failures.items()}
 
     def _cert_paths(self) -> dict[str, tuple[str, str]]:
         """Return the certificate path and the key path for each ACME hostname."""
@@ -432,9 +408,7 @@ class AcmeManager:
     def _usable_cert(self, name: str) -> CertKeyPair | None:
         """Return the served certificate, or None if its files have been removed or are unusable."""
         files = self._cert_paths().get(name)
-        return (
-            None if files and self._certificates.has_file_error(files) else self._served_cert(name)
-        )
+        return None if files and self._certificates.has_file_error(files) else self._served_cert(name)
 
     def _served_cert(self, name: str) -> CertKeyPair | None:
         """Return the certificate served for a hostname, if the configured CA issued it."""
@@ -460,9 +434,7 @@ async def _run_order_process(request: Plain) -> str:
     try:
         process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE)
     except OSError as error:
-        raise OperatorError(
-            f"cannot start the ACME client process: {error_reason(error)}"
-        ) from None
+        raise OperatorError(f"cannot start the ACME client process: {error_reason(error)}") from None
     try:
         async with asyncio.timeout(ORDER_TIMEOUT_S):
             response, stderr = await process.communicate(orjson.dumps(request))

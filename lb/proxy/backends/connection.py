@@ -17,9 +17,7 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.exchange_interface import ExchangeInterface
 
-LONG_POLL_MAX_S: Final = (
-    660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
-)
+LONG_POLL_MAX_S: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
 
 
 class PoolKey(NamedTuple):
@@ -32,9 +30,7 @@ class PoolKey(NamedTuple):
 DEFAULT_KEY: Final = PoolKey()
 
 
-def timeout_extension(
-    exchange: ExchangeInterface, head: ResponseHead | None, pause: float
-) -> float:
+def timeout_extension(exchange: ExchangeInterface, head: ResponseHead | None, pause: float) -> float:
     """
     Return the seconds by which to extend an expired response timeout, or 0.
 

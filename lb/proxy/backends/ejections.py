@@ -85,10 +85,7 @@ class EjectionReporter:
         if ejections.uneject(address, monotonic()) is not None:
             context = {"upstream": upstream.name, "backend": address}
             log.info(
-                "%s/%s is no longer ejected: it is responding again",
-                upstream.name,
-                address,
-                extra=context,
+                "%s/%s is no longer ejected: it is responding again", upstream.name, address, extra=context
             )
             self._apply_local_decision(upstream, address, ejections, kind="returned")
 

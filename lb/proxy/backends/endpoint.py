@@ -95,9 +95,7 @@ class LiveEndpoint:
         )
 
         def counters(name: str, label: str, *preallocated: str) -> SlotCache[str]:
-            return SlotCache(
-                lambda key: meters.counter(name, **labels, **{label: key}), preallocated
-            )
+            return SlotCache(lambda key: meters.counter(name, **labels, **{label: key}), preallocated)
 
         self.errors = counters("lb_backend_errors_total", "kind", "connect", "reset", "timeout")
         self.retries = counters("lb_retries_total", "reason")

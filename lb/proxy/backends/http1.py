@@ -165,12 +165,7 @@ class BackendConnection(BackendStream):
             # that the backend has stopped reading.
             error = None if ended and isinstance(error, BrokenPipeError) else error
         phase, exchange = self._phase, self._exchange
-        stale = (
-            self.was_pooled
-            and phase is _HEAD
-            and not self._buffer
-            and not self._is_past_close_race()
-        )
+        stale = self.was_pooled and phase is _HEAD and not self._buffer and not self._is_past_close_race()
         if stale or (self.was_pooled and phase is _IDLE):
             self.pool.record_idle_close(self)
         self._phase = _CLOSED
@@ -182,9 +177,7 @@ class BackendConnection(BackendStream):
         if phase is _BODY and self._body is not None and self._body.until_close and not error:
             exchange.on_response_end(monotonic(), reusable=False)
         elif stale:
-            exchange.on_backend_failure(
-                Failure.STALE, "the backend closed an idle keep-alive connection"
-            )
+            exchange.on_backend_failure(Failure.STALE, "the backend closed an idle keep-alive connection")
         elif error is not None:
             exchange.on_backend_failure(Failure.RESET, "the backend reset the connection")
         else:
@@ -274,9 +267,7 @@ class BackendConnection(BackendStream):
         self.close()
         if exchange is not None:
             timeout_name = "response_header" if phase is _HEAD else "stall"
-            exchange.on_backend_failure(
-                Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired"
-            )
+            exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
 
     def _extend_timeout(self, head: ResponseHead | None) -> float:
         """Return the seconds by which to extend the timeout of an event stream or long poll."""
@@ -432,9 +423,7 @@ class BackendConnection(BackendStream):
         if head.status < 200:
             return self._handle_interim_response(exchange, head, data[size:])
         large = len(data) - size > COPIED_BYTES_MAX
-        self._handle_final_response(
-            exchange, head, memoryview(data)[size:] if large else data[size:]
-        )
+        self._handle_final_response(exchange, head, memoryview(data)[size:] if large else data[size:])
         return b""
 
     def _read_head(self, data: bytes) -> ResponseHead | None:
@@ -444,9 +433,7 @@ class BackendConnection(BackendStream):
             seen = len(self._buffer)
             end = data.find(END_OF_HEAD, max(seen - 3, 0))
             if end > RESPONSE_HEAD_BYTES_MAX or (end < 0 and len(data) > RESPONSE_HEAD_BYTES_MAX):
-                raise BackendError(
-                    f"the response headers are larger than {RESPONSE_HEAD_BYTES_MAX} bytes"
-                )
+                raise BackendError(f"the response headers are larger than {RESPONSE_HEAD_BYTES_MAX} bytes")
             if end < 0:
                 validate_partial_response(data, seen)
                 return None
@@ -465,9 +452,7 @@ class BackendConnection(BackendStream):
             self.expires = 0.0
             if head.status == 408 and self.was_pooled and exchange.is_retryable:
                 # The backend's idle timeout expired before the request came (RFC 9110 15.5.9).
-                self._fail_attempt(
-                    "the backend timed out an idle keep-alive connection", Failure.STALE
-                )
+                self._fail_attempt("the backend timed out an idle keep-alive connection", Failure.STALE)
                 return
         now = monotonic()
         self._body = body = response_body_reader(exchange.method, head.status, fields)
@@ -506,9 +491,7 @@ class BackendConnection(BackendStream):
         else:
             self.reuse_delay_s = REUSE_DELAY_S
 
-    def _handle_interim_response(
-        self, exchange: ExchangeInterface, head: ResponseHead, rest: bytes
-    ) -> bytes:
+    def _handle_interim_response(self, exchange: ExchangeInterface, head: ResponseHead, rest: bytes) -> bytes:
         """Forward a 1xx response or start a tunnel. Return the bytes that remain to be parsed."""
         if head.status == 101 and exchange.upgrade and head.fields.upgrade == exchange.upgrade:
             self.expires = 0.0
@@ -541,11 +524,7 @@ class BackendConnection(BackendStream):
             exchange.on_response_data(payload)
         if rest is not None:
             self._finish_response(rest, now)
-        elif (
-            isinstance(body, LengthBody)
-            and body.remaining >= DOWNLOAD_SPLICE_MIN
-            and not self._paused
-        ):
+        elif isinstance(body, LengthBody) and body.remaining >= DOWNLOAD_SPLICE_MIN and not self._paused:
             self._begin_splice()
 
     def _begin_splice(self) -> bool:
@@ -567,9 +546,7 @@ class BackendConnection(BackendStream):
         if client is None:
             return False
         try:
-            self._splice = Splice(
-                transport, client, body.remaining, self._on_spliced, self._on_splice_end
-            )
+            self._splice = Splice(transport, client, body.remaining, self._on_spliced, self._on_splice_end)
         except OSError:  # Out of descriptors or pipe memory, so fall back to copying.
             return False
         transport.pause_reading()

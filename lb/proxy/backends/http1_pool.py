@@ -24,14 +24,7 @@ IDLE_HINT_MAX_S: Final = 60.0
 class Http1ConnectAttempt(PendingConnect):
     """A pending connection. If its request stops waiting, the connection goes to the pool."""
 
-    __slots__ = (
-        "_connection",
-        "_pool",
-        "_pool_key",
-        "_started",
-        "_task",
-        "deadline",
-    )
+    __slots__ = ("_connection", "_pool", "_pool_key", "_started", "_task", "deadline")
 
     def __init__(
         self, pool: Http1Pool, exchange: ExchangeInterface, timeout: float, pool_key: PoolKey
@@ -54,9 +47,7 @@ class Http1ConnectAttempt(PendingConnect):
         self._connection = self._pool.create_protocol(self._pool_key)
         return self._connection
 
-    def _on_connect_done(
-        self, task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]]
-    ) -> None:
+    def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]]) -> None:
         self._pool.on_connect_done(self)
         exchange, self.exchange = self.exchange, None
         if task.cancelled():
@@ -64,9 +55,7 @@ class Http1ConnectAttempt(PendingConnect):
                 self._connection.close()  # It may have connected just before the cancellation.
                 self._pool.on_connection_lost(self._connection)
             if exchange is not None:
-                exchange.on_connect_failed(
-                    Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired"
-                )
+                exchange.on_connect_failed(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
             return
         error = task.exception()
         if error is None:
@@ -93,11 +82,7 @@ class Http1Pool(Pool):
     """Reuses idle connections in LIFO order, so that surplus connections time out."""
 
     def __init__(
-        self,
-        address: str,
-        loop: asyncio.AbstractEventLoop,
-        deadlines: DeadlineTimer,
-        rng: random.Random,
+        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
     ) -> None:
         self._idle: list[BackendConnection] = []
         self._pinned: set[BackendConnection] = set()  # idle, and pinned to one client each
@@ -149,9 +134,7 @@ class Http1Pool(Pool):
             self.record_idle_close(connection)
         connection.close()
 
-    def connect(
-        self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY
-    ) -> PendingConnect | None:
+    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         if len(self._connecting) >= CONNECTS_MAX:
             return None
         connecting = Http1ConnectAttempt(self, exchange, self.connect_timeout, pool_key)

@@ -147,15 +147,12 @@ class Http2BackendConnection(Http2Socket):
             return
         if self._streams_max < 0 and data.startswith((b"HTTP/1", b"\x15\x03")):
             self._fail_connection(
-                "the backend does not support HTTP/2 on this port: remove `protocol`, or check "
-                "the port"
+                "the backend does not support HTTP/2 on this port: remove `protocol`, or check the port"
             )
             return
         self.engine.receive_data(data)
         now, events = monotonic(), self.engine.events()
-        if (
-            events or not self.engine.awaits_continuation
-        ):  # An unfinished header block stalls all streams.
+        if events or not self.engine.awaits_continuation:  # An unfinished header block stalls all streams.
             self._last_frame_at = now
             self._ping_pending = False
             self._unanswered_since = self.presumed_dead_at = NEVER
@@ -210,8 +207,7 @@ class Http2BackendConnection(Http2Socket):
             and (not self._resets.count or self._resets_left(now) > len(self.streams))
             and len(self.streams) < pool.resets_max
             and not self.is_backlogged
-            and self.engine.send_window
-            > 0  # Otherwise a body would wait behind others' unread data.
+            and self.engine.send_window > 0  # Otherwise a body would wait behind others' unread data.
             and (bool(self.streams) or self._is_socket_open())
         )
 
@@ -287,9 +283,7 @@ class Http2BackendConnection(Http2Socket):
         if not self._advertised_head_max:
             self._large_head_request = size, stream
 
-    def on_enhance_your_calm(
-        self, now: float, reset_stream: Http2BackendStream | None = None
-    ) -> None:
+    def on_enhance_your_calm(self, now: float, reset_stream: Http2BackendStream | None = None) -> None:
         """
         Handle ENHANCE_YOUR_CALM: blame the last large-header request if it has no response yet.
 
@@ -298,10 +292,7 @@ class Http2BackendConnection(Http2Socket):
         Tomcat advertises no header limit, and closes the connection on headers of twice its limit.
         Retrying that request would also fail the other streams on the next connection.
         """
-        if self._large_head_request is not None and reset_stream in (
-            None,
-            self._large_head_request[1],
-        ):
+        if self._large_head_request is not None and reset_stream in (None, self._large_head_request[1]):
             size, stream = self._large_head_request
             self._large_head_request = None
             if self.streams.get(stream.id) is stream and not stream.has_response:
@@ -339,9 +330,7 @@ class Http2BackendConnection(Http2Socket):
                 self._on_goaway(event.error_code, now)
             elif isinstance(event, happened.ConnectionClosed):
                 detail = f"HTTP/2 protocol error from the backend: {event.reason}"
-                self._fail_connection(
-                    detail if event.reason else "the backend closed the connection"
-                )
+                self._fail_connection(detail if event.reason else "the backend closed the connection")
                 return
             elif isinstance(event, happened.StreamEvent):
                 if (stream := self.streams.get(event.stream_id)) is not None:
@@ -428,9 +417,7 @@ class Http2BackendStream(BackendStream):
         "id",
     )  # fmt: skip
 
-    def __init__(
-        self, connection: Http2BackendConnection, response_s: float, stall_s: float
-    ) -> None:
+    def __init__(self, connection: Http2BackendConnection, response_s: float, stall_s: float) -> None:
         self.id = 0
         self.write_paused = False
         self.reuse_delay_s = 0.0
@@ -507,9 +494,7 @@ class Http2BackendStream(BackendStream):
         trailers = trailers_to_fields(body.trailers) if body.is_last_chunk and body.trailers else []
         try:
             if payload or (body.is_last_chunk and not trailers):
-                engine.send_data(
-                    self.id, bytes(payload), end_stream=body.is_last_chunk and not trailers
-                )
+                engine.send_data(self.id, bytes(payload), end_stream=body.is_last_chunk and not trailers)
             if trailers:
                 engine.send_trailers(self.id, trailers)
             if engine.queued_body_size(self.id) > QUEUED_MAX:
@@ -610,9 +595,7 @@ class Http2BackendStream(BackendStream):
             return
         self._interim_bytes += sum([len(name) + len(value) + FIELD_BYTES for name, value in fields])
         self._update_deadline()
-        exchange.on_interim_response(
-            response_from_h2(fields, None, exchange.method, end_stream=True)
-        )
+        exchange.on_interim_response(response_from_h2(fields, None, exchange.method, end_stream=True))
 
     def _on_stream_closed(self, event: happened.StreamClosed, now: float) -> None:
         """Handle the closing of the stream, and fail the exchange if it is unfinished."""
@@ -622,25 +605,19 @@ class Http2BackendStream(BackendStream):
             self._connection.count_reset(event.error_code, now)
         self._connection.remove_stream(self, now)
         if self._exchange is not None and self._exchange.method == b"HEAD" and self.has_response:
-            self._finish_response(
-                now
-            )  # Tolerate a body in a response to HEAD, which Granian sends.
+            self._finish_response(now)  # Tolerate a body in a response to HEAD, which Granian sends.
         elif event.reason:
             self.fail(Failure.BAD_RESPONSE, event.reason)
         else:
             reason = engines.error_code_label(event.error_code).upper()
-            self.fail(
-                self._classify_reset(event.error_code), f"the backend reset the stream: {reason}"
-            )
+            self.fail(self._classify_reset(event.error_code), f"the backend reset the stream: {reason}")
 
     def _classify_reset(self, code: int) -> Failure:
         if self._exchange is None:
             return Failure.STREAM
         fields = self._exchange.head.fields.forwarded
         return classify_stream_reset(
-            code,
-            responded=self.has_response,
-            has_deadline=client_timeout(fields) != NEVER,
+            code, responded=self.has_response, has_deadline=client_timeout(fields) != NEVER
         )
 
     def _on_response_head(self, fields: HttpFields, now: float, *, end_stream: bool) -> None:
@@ -697,9 +674,7 @@ class Http2BackendStream(BackendStream):
     def _finish_response(self, now: float) -> None:
         """Report the complete response to the exchange."""
         exchange, self._exchange = self._exchange, None
-        self.deadline = (
-            now + PING_TIMEOUT_S
-        )  # Limits the wait for the rest of the request to be read.
+        self.deadline = now + PING_TIMEOUT_S  # Limits the wait for the rest of the request to be read.
         self._release_window()
         if exchange is not None:
             exchange.on_response_end(now, reusable=True)
@@ -730,9 +705,7 @@ class Http2BackendStream(BackendStream):
         """Time out the wait for the response headers or body, unless it may be extended."""
         timeout_name = "response_header" if self._body is None else "stall"
         exchange = self._exchange
-        extension = (
-            0.0 if exchange is None else timeout_extension(exchange, self._head, self._stall_s)
-        )
+        extension = 0.0 if exchange is None else timeout_extension(exchange, self._head, self._stall_s)
         if extension:
             if self._head is not None:
                 self._stall_s += extension
@@ -741,9 +714,7 @@ class Http2BackendStream(BackendStream):
         self.close()
         self.deadline = NEVER
         if exchange is not None:
-            exchange.on_backend_failure(
-                Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired"
-            )
+            exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
 
     def reject_response(self, reason: str) -> None:
         """Cancel the stream because its response is invalid."""

@@ -19,9 +19,7 @@ from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 if TYPE_CHECKING:
     from lb.proxy.exchange_interface import ExchangeInterface
 
-LEARNED_LIMIT_TTL_S: Final = (
-    600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
-)
+LEARNED_LIMIT_TTL_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 
 
 class StreamWaiter(PendingConnect):
@@ -64,9 +62,7 @@ class Http2ConnectAttempt:
         self.connection = self._pool.create_protocol()
         return self.connection
 
-    def _on_connect_done(
-        self, task: asyncio.Task[tuple[asyncio.Transport, Http2BackendConnection]]
-    ) -> None:
+    def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, Http2BackendConnection]]) -> None:
         error = None if task.cancelled() else task.exception()
         if task.cancelled() or error is not None:
             self._pool.on_connect_failed(self, error)
@@ -78,11 +74,7 @@ class Http2Pool(Pool):
     """Opens streams on existing connections, and adds a connection when all of them are full."""
 
     def __init__(
-        self,
-        address: str,
-        loop: asyncio.AbstractEventLoop,
-        deadlines: DeadlineTimer,
-        rng: random.Random,
+        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
     ) -> None:
         self._connections: list[Http2BackendConnection] = []
         self._waiters: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
@@ -108,9 +100,7 @@ class Http2Pool(Pool):
     ) -> BackendStream | None:
         return self.acquire(now)
 
-    def connect(
-        self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY
-    ) -> PendingConnect | None:
+    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         if len(self._waiters) >= CONNECTS_MAX:
             return None
         waiter = StreamWaiter(self, exchange, self.connect_timeout)
@@ -144,9 +134,7 @@ class Http2Pool(Pool):
                     exchange.on_connected(stream, now - waiter.started)
             else:
                 full = True
-        while len(self._connecting) * min(BACKEND_STREAMS_MAX, self.resets_max) < len(
-            self._waiters
-        ):
+        while len(self._connecting) * min(BACKEND_STREAMS_MAX, self.resets_max) < len(self._waiters):
             attempt = Http2ConnectAttempt(self, self.connect_timeout)
             self._connecting.add(attempt)
             self.watch(attempt)
@@ -185,9 +173,7 @@ class Http2Pool(Pool):
             return
         self._remove_attempt(attempt)
         if error is None:
-            self._fail_all_waiters(
-                Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired"
-            )
+            self._fail_all_waiters(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
         else:
             self._fail_all_waiters(self.classify_error(error), format_connect_error(error))
 

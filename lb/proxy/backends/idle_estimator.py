@@ -39,9 +39,7 @@ class IdleTimeoutEstimator:
 
     def max_idle_s(self, now: float) -> float:
         """Return the maximum idle time after which a connection may still be reused."""
-        return (
-            inf if now >= self.valid_until else self._shortest * MARGIN * self._growth_factor(now)
-        )
+        return inf if now >= self.valid_until else self._shortest * MARGIN * self._growth_factor(now)
 
     def is_safe_idle_time(self, idle_s: float) -> bool:
         """Whether a connection with this idle time is safe for a request that cannot be retried."""

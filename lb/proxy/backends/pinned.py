@@ -33,16 +33,10 @@ class PinnedConnections:
         return entry[0] if entry is not None and upstream.can_serve_pinned(entry[0]) else None
 
     def pin(
-        self,
-        upstream: LiveUpstream,
-        endpoint: LiveEndpoint,
-        connection: BackendStream,
-        now: float,
+        self, upstream: LiveUpstream, endpoint: LiveEndpoint, connection: BackendStream, now: float
     ) -> None:
         """Reserve a connection for the client's next request to `upstream`."""
-        assert isinstance(connection, BackendConnection), (
-            "internal error: connection-level login on HTTP/2"
-        )
+        assert isinstance(connection, BackendConnection), "internal error: connection-level login on HTTP/2"
         self._close_pinned(upstream.name)
         if len(self._pinned) >= PINNED_MAX:
             self._close_pinned(next(iter(self._pinned)))

@@ -53,11 +53,7 @@ class Pool(ABC):
     """One worker's connections to one endpoint of an upstream."""
 
     def __init__(
-        self,
-        address: str,
-        loop: asyncio.AbstractEventLoop,
-        deadlines: DeadlineTimer,
-        rng: random.Random,
+        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
     ) -> None:
         self._address = address
         self._loop = loop
@@ -92,9 +88,7 @@ class Pool(ABC):
             self._expire_connections()
         self.is_keyed = bool(send_proxy) or self.sni_from_host
 
-    def configure_tls(
-        self, context: ssl.SSLContext, name: str, *, sni_from_host: bool = False
-    ) -> None:
+    def configure_tls(self, context: ssl.SSLContext, name: str, *, sni_from_host: bool = False) -> None:
         """
         Use TLS with `context` and the SNI name `name`.
 
@@ -102,10 +96,7 @@ class Pool(ABC):
         set, the SNI name comes from the Host header, and `name` is the fallback if Host has no DNS
         name.
         """
-        if context is not self._context or (name, sni_from_host) != (
-            self._server_name,
-            self.sni_from_host,
-        ):
+        if context is not self._context or (name, sni_from_host) != (self._server_name, self.sni_from_host):
             self._context, self._server_name, self.sni_from_host = context, name, sni_from_host
             self.is_keyed = bool(self.send_proxy) or sni_from_host
             self._expire_connections()
@@ -149,9 +140,7 @@ class Pool(ABC):
         """
 
     @abstractmethod
-    def connect(
-        self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY
-    ) -> PendingConnect | None:
+    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         """Start connecting for `exchange`. Return None if `CONNECTS_MAX` are already pending."""
 
     # Called by the upstream.
@@ -197,9 +186,7 @@ class Pool(ABC):
             )
 
         name = pool_key.server_name or self._server_name
-        return tls.connect_tls(
-            connect, factory, self._context, name, pool_key.proxy_header, self._session
-        )
+        return tls.connect_tls(connect, factory, self._context, name, pool_key.proxy_header, self._session)
 
     def classify_error(self, error: BaseException) -> Failure:
         """Classify a connection error. Log TLS errors and local resource shortages."""
@@ -210,8 +197,7 @@ class Pool(ABC):
         ip = self._address.removeprefix(HTTPS).rpartition(":")[0].strip("[]")
         if isinstance(error, OSError) and is_local_exhaustion(error, ip):
             self._warn(
-                self._address,
-                f"cannot open a connection from this instance: {format_connect_error(error)}",
+                self._address, f"cannot open a connection from this instance: {format_connect_error(error)}"
             )
             return Failure.LIMITED
         return Failure.REFUSED

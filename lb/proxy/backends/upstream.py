@@ -90,9 +90,7 @@ class LiveUpstream:
         self.ejections: Mapping[str, Ejection] = {}
         self.trials: list[LiveEndpoint] = []  # ejected endpoints that are due a trial request
         self._ejected: list[LiveEndpoint] = []
-        self.newly_unavailable: set[LiveEndpoint] = (
-            set()
-        )  # endpoints that just stopped taking new requests
+        self.newly_unavailable: set[LiveEndpoint] = set()  # endpoints that just stopped taking new requests
         self._reporter = reporter or EjectionReporter(0, rng)
         self._installed = False
         self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
@@ -117,9 +115,7 @@ class LiveUpstream:
         self._rng = rng
         self._endpoints: dict[tuple[str, str], LiveEndpoint] = {}
         self._usable: Sequence[LiveEndpoint] = ()
-        self._preferred_index: PreferredEndpointIndex | None = (
-            None  # Built when a plugin first needs it.
-        )
+        self._preferred_index: PreferredEndpointIndex | None = None  # Built when a plugin first needs it.
         self._awaiting_metrics: deque[LiveEndpoint] = deque()  # awaiting `init_metrics`
         self._draining: set[LiveEndpoint] = set()
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
@@ -214,9 +210,7 @@ class LiveUpstream:
     def pick_ejected(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         ejected = (live for live in self._ejected if live.can_serve and live.full_weight)
-        return next(
-            (live for live in ejected if live not in tried and live not in self._saturated), None
-        )
+        return next((live for live in ejected if live not in tried and live not in self._saturated), None)
 
     def pick_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
         """
@@ -226,9 +220,7 @@ class LiveUpstream:
         None until `UNSAFE_AFTER_S` after the ejection has expired.
         """
         live = self.trials[0]
-        assert live.ejection is not None, (
-            "internal error: trial request to a backend that is not ejected"
-        )
+        assert live.ejection is not None, "internal error: trial request to a backend that is not ejected"
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
             return None
         del self.trials[0]
@@ -337,9 +329,7 @@ class LiveUpstream:
         endpoint.failure_penalty.add_failure(endpoint.failure_streak, now)
         self._penalised.add(endpoint)
         if self.balancer.observes and self._mean_latency_s:  # A penalty needs a baseline latency.
-            self.balancer.observe(
-                endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now
-            )
+            self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now)
         if self._saturated:
             self._update_saturation(endpoint)
 
@@ -446,9 +436,7 @@ class LiveUpstream:
                 for live in self._endpoints.values()
                 if not live.full_weight and live.can_serve and live.ejection is None
             ]
-            index = PreferredEndpointIndex(
-                [*self._usable, *zero_weight], self.policy.balance, self._rng
-            )
+            index = PreferredEndpointIndex([*self._usable, *zero_weight], self.policy.balance, self._rng)
             self._preferred_index = index
         return index
 
@@ -473,9 +461,7 @@ class LiveUpstream:
         if usable:
             self.newly_unavailable.update(previous.difference(usable))
         self._usable, self._preferred_index = usable, None
-        self.balancer = make_balancer(
-            self.policy.balance, usable, self._rng, self.balancer, self.balancers
-        )
+        self.balancer = make_balancer(self.policy.balance, usable, self._rng, self.balancer, self.balancers)
         if self._queue:
             self._loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
 
@@ -532,11 +518,7 @@ class LiveUpstream:
             if live.in_trial and not live.active_requests:
                 live.in_trial = False  # The trial was inconclusive, for example if the client left.
             ejection, available = live.ejection, live.can_serve and not live.in_trial
-            if (
-                available
-                and ejection is not None
-                and ejection.is_trial_due(self._reporter.slot, now)
-            ):
+            if available and ejection is not None and ejection.is_trial_due(self._reporter.slot, now):
                 self.trials.append(live)
 
     def _tls_context(self, policy: UpstreamTls, pem_data: Mapping[str, bytes]) -> ssl.SSLContext:

@@ -160,9 +160,7 @@ class BufferedResponse(ResponseFilter):
         self._ended = False  # The backend has sent the whole body.
         self._paused = True  # A plugin that waited may have left the backend paused.
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Forward the headers, and start buffering unless the response has to be streamed."""
         exchange, limits = self._exchange, self._limits
         if body is not None and exchange.request_complete and not is_event_stream(head):

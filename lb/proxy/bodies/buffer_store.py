@@ -49,12 +49,7 @@ class ByteCounts:
 
 
 def choose_storage_tier(
-    used: ByteCounts,
-    limits: ByteCounts,
-    total_used: ByteCounts,
-    total_limits: ByteCounts,
-    *,
-    on_disk: bool,
+    used: ByteCounts, limits: ByteCounts, total_used: ByteCounts, total_limits: ByteCounts, *, on_disk: bool
 ) -> StorageTier:
     """
     Decide where to store a message's next bytes.
@@ -208,9 +203,7 @@ class BufferStore:
         self._adjust_usage(size, 0)
         if self._file is None:
             budget, limits = self._budget, self._limits
-            tier = choose_storage_tier(
-                self._used, limits, budget.used, budget.limits, on_disk=False
-            )
+            tier = choose_storage_tier(self._used, limits, budget.used, budget.limits, on_disk=False)
             if tier is not StorageTier.DISK or budget.files >= FILES_MAX:
                 self._pieces.append(data)
                 return
@@ -308,14 +301,10 @@ class BufferStore:
         if self._busy or file is None:
             return
         if self._read_wanted and self._read_offset < self._write_offset:
-            offset, size = (
-                self._read_offset,
-                min(READ_BYTES, self._write_offset - self._read_offset),
-            )
+            offset, size = (self._read_offset, min(READ_BYTES, self._write_offset - self._read_offset))
             self._busy = True
             self._budget.submit(
-                lambda: file.read(size, offset),
-                lambda result: self._on_read_done(file, result, offset),
+                lambda: file.read(size, offset), lambda result: self._on_read_done(file, result, offset)
             )
         elif self._unwritten and self._limits.disk:
             data = b"".join(self._unwritten)
@@ -323,8 +312,7 @@ class BufferStore:
             self._unwritten.clear()
             self._busy = True
             self._budget.submit(
-                lambda: file.write(data, offset),
-                lambda result: self._on_write_done(file, result, data),
+                lambda: file.write(data, offset), lambda result: self._on_write_done(file, result, data)
             )
 
     def _on_read_done(self, file: _TempFile, result: bytes | OSError, offset: int) -> None:
@@ -335,9 +323,7 @@ class BufferStore:
             self._budget.log_disk_error(result)
             self._on_read_error()
             return
-        if (
-            self._read_wanted and offset == self._read_offset
-        ):  # Otherwise `rewind` was called meanwhile.
+        if self._read_wanted and offset == self._read_offset:  # Otherwise `rewind` was called meanwhile.
             self._read_wanted = False
             self._loaded = result
             self._read_offset += len(result)

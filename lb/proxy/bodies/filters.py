@@ -33,9 +33,7 @@ class ResponseFilter:
 
     # Events from the backend.
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Handle the final response's headers and the body bytes that arrived with them."""
         self.next_filter.send_head(head, body, payload, now)
 

@@ -80,9 +80,7 @@ class RequestBody:
     @property
     def is_too_large(self) -> bool:
         """Whether the body is too large to retain. The limit is lower when memory is short."""
-        return self.size > (
-            REPLAY_BYTES_MAX if self._worker.buffer_budget > 0 else LOW_MEMORY_BYTES_MAX
-        )
+        return self.size > (REPLAY_BYTES_MAX if self._worker.buffer_budget > 0 else LOW_MEMORY_BYTES_MAX)
 
     @property
     def stays_replayable(self) -> bool:

@@ -124,9 +124,7 @@ class Splice:
         before = self._in_pipe
         try:
             while self._in_pipe:
-                self._in_pipe -= os.splice(
-                    self._pipe_out, self._sink_fd, self._in_pipe, flags=FLAGS
-                )
+                self._in_pipe -= os.splice(self._pipe_out, self._sink_fd, self._in_pipe, flags=FLAGS)
         except BlockingIOError:
             if not self._blocked:
                 self._blocked = True

@@ -118,9 +118,7 @@ class WorkerCache:
         if len(received) > REQUEST_BYTES_MAX:
             return None
         # For a gRPC call, an HTTP/2 backend connection adds metadata that is not in `forwarded`.
-        request = (
-            None if may_be_streaming_rpc(forwarded) else parse_cache_request(received, forwarded)
-        )
+        request = None if may_be_streaming_rpc(forwarded) else parse_cache_request(received, forwarded)
         if len(forwarded) <= REQUEST_BYTES_MAX:
             if len(self._parsed) >= PARSED_REQUESTS_MAX:
                 self._parsed.clear()
@@ -163,12 +161,7 @@ class CacheView:
     """The cache as used by one route for one upstream, with that route's settings."""
 
     def __init__(
-        self,
-        cache: WorkerCache,
-        meters: MetricsWriter,
-        route: str,
-        upstream: str,
-        settings: Settings,
+        self, cache: WorkerCache, meters: MetricsWriter, route: str, upstream: str, settings: Settings
     ) -> None:
         self.shared = cache
         self._view = meters.view
@@ -203,9 +196,7 @@ class CacheView:
         slot = self.shared.store.slots.get(key)
         entry = None
         if slot is not None:
-            entry = slot.find_variant(
-                identity, exchange.forwarded_header_lines() if slot.varies else b""
-            )
+            entry = slot.find_variant(identity, exchange.forwarded_header_lines() if slot.varies else b"")
         if entry is not None and self.shared.check_valid(entry):
             # A slow response can be stale on arrival. It still serves the requests that waited.
             if entry.ttl(now) > 0 or (exchange.cache and entry.stored_at >= exchange.first_miss_at):
@@ -270,9 +261,7 @@ class CacheView:
                 return True
         if not exchange.cache:
             exchange.first_miss_at, exchange.coalesced_waits = now, 0
-        may_wait = (
-            exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
-        )
+        may_wait = exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
         if fetch is not None and not uncoalesced and may_wait:
             exchange.cache = "collapsed"
             exchange.coalesced_waits += 1
@@ -294,9 +283,7 @@ class CacheView:
         self.shared.store.release_slot(slot)
 
 
-def _identity_key(
-    exchange: ExchangeInterface, request: CacheRequest, head: RequestHead
-) -> IdentityKey:
+def _identity_key(exchange: ExchangeInterface, request: CacheRequest, head: RequestHead) -> IdentityKey:
     """
     Return the request's identity (see `IdentityKey`). Credentials count even if a plugin strips
     them.

@@ -12,13 +12,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http.cache_policy import Freshness, revalidation_headers, variant_key
-from lb.http.conditional import (
-    OK,
-    Conditions,
-    derive_response_head,
-    evaluate_conditions,
-    request_conditions,
-)
+from lb.http.conditional import OK, Conditions, derive_response_head, evaluate_conditions, request_conditions
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
 from lb.http1.framing import BytesLike, LengthBody
@@ -43,9 +37,7 @@ _COMPLETE_BODY: Final = LengthBody(0)
 # A request's identity as the backend sees it. None means that the request has credentials, and
 # matches no other request. Otherwise it holds the headers that plugins set.
 IdentityKey = bytes | None
-ResponseRange = tuple[
-    ResponseHead, int, int
-]  # response headers, and the start and end offsets in the body
+ResponseRange = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
 
 
 class CacheEntry(LocalOrigin):
@@ -162,15 +154,11 @@ class CacheEntry(LocalOrigin):
             ttl = int(self.freshness.lifetime) - age
             extra = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, ttl)
             lines, length = self.lines + extra, len(self.body)
-            head = self._head = build_response_head(
-                self.status, self.text, lines, length, has_date=True
-            )
+            head = self._head = build_response_head(self.status, self.text, lines, length, has_date=True)
             self._age, self._via = age, via
         return head
 
-    def select_response(
-        self, exchange: ExchangeInterface, request: RequestHead, now: float
-    ) -> ResponseRange:
+    def select_response(self, exchange: ExchangeInterface, request: RequestHead, now: float) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
         full, block = self.build_head(exchange.worker.via, now), request.fields.forwarded
         memo = self._memo
@@ -191,11 +179,7 @@ class CacheEntry(LocalOrigin):
     ) -> ResponseRange | None:
         """Evaluate preconditions and Range. Return None if the full response is to be sent."""
         selection = evaluate_conditions(
-            method,
-            wanted,
-            etag=self.etag,
-            modified=self.modified,
-            size=len(self.body),
+            method, wanted, etag=self.etag, modified=self.modified, size=len(self.body)
         )
         if selection.status == OK:
             return None

@@ -36,9 +36,7 @@ if TYPE_CHECKING:
     from lb.proxy.cache.store import CacheSlot
     from lb.proxy.exchange_interface import ExchangeInterface
 
-PARTIAL_STATUSES: Final = frozenset(
-    {206, 304, 412, 416}
-)  # results of a request's Range or preconditions
+PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
@@ -131,9 +129,7 @@ class CacheFill(ResponseFilter):
 
     # Response events.
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         stale, exchange, self._state = self._stale, self._exchange, _FORWARDING
         if stale is not None and head.status == 304 and stale.validators:
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
@@ -146,20 +142,14 @@ class CacheFill(ResponseFilter):
                 self.send_end(now)
         else:
             if head.status in PARTIAL_STATUSES:
-                self._cache.record_status(
-                    exchange, "pass"
-                )  # It does not describe the full response.
+                self._cache.record_status(exchange, "pass")  # It does not describe the full response.
                 if stale is not None and head.status == 206:
-                    self._cache.shared.store.remove(
-                        stale
-                    )  # A 206 shows that the resource has changed.
+                    self._cache.shared.store.remove(stale)  # A 206 shows that the resource has changed.
                 if self._fetch is not None:  # The next fetch may be partial as well.
                     self._suspend_coalescing(now)
                 self._finish_fetch()
             else:
-                self._start_if_cacheable(
-                    head, now, until_close=body is not None and body.until_close
-                )
+                self._start_if_cacheable(head, now, until_close=body is not None and body.until_close)
                 self._cache.record_status(exchange, "pass" if self._entry is None else "miss")
             if self._entry is None:
                 exchange.remove_filter(self)
@@ -191,9 +181,7 @@ class CacheFill(ResponseFilter):
             if unsent and store.can_protect(entry.size - self._pinned):
                 self._read_ahead.clear()
             else:
-                unsent = (
-                    0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
-                )
+                unsent = 0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
             self._free_buffers()
             if not store.insert(entry):
                 self._mark_uncacheable(CACHE_FULL, now)
@@ -281,9 +269,7 @@ class CacheFill(ResponseFilter):
             self._mark_uncacheable(TOO_SLOW, monotonic(), FAILURE_PASS_S)
         elif not self._throttled:
             self._throttled = True
-            self._timer = self._exchange.worker.loop.call_later(
-                THROTTLED_S_MAX, self._on_throttle_timeout
-            )
+            self._timer = self._exchange.worker.loop.call_later(THROTTLED_S_MAX, self._on_throttle_timeout)
         return False
 
     def _on_throttle_timeout(self) -> None:
@@ -301,11 +287,7 @@ class CacheFill(ResponseFilter):
     def _send_buffered(self) -> None:
         while self._read_ahead and not self._write_paused:
             self.next_filter.send_data(self._read_ahead.popleft())
-        while (
-            self._reader is not None
-            and not self._write_paused
-            and (piece := self._reader.next_chunk())
-        ):
+        while self._reader is not None and not self._write_paused and (piece := self._reader.next_chunk()):
             self.next_filter.send_data(piece)
 
     def _send_rest_from_entry(self, entry: CacheEntry, at: int, end: int) -> None:
@@ -341,9 +323,7 @@ class CacheFill(ResponseFilter):
         """
         Return the headers for the client, with Cache-Status (RFC 9211) and without cache tags.
         """
-        cache_status = self._exchange.worker.via + (
-            b"; fwd=stale" if self._stale else b"; fwd=miss"
-        )
+        cache_status = self._exchange.worker.via + (b"; fwd=stale" if self._stale else b"; fwd=miss")
         if self._entry is not None:
             cache_status += b"; stored"
         elif head.status not in PARTIAL_STATUSES:
@@ -363,18 +343,14 @@ class CacheFill(ResponseFilter):
         if self._stale is not None and head.status < 500:
             self._cache.shared.store.remove(self._stale)
         if isinstance(freshness, str):
-            self._mark_uncacheable(
-                freshness, now, FAILURE_PASS_S if head.status >= 500 else HIT_FOR_PASS_S
-            )
+            self._mark_uncacheable(freshness, now, FAILURE_PASS_S if head.status >= 500 else HIT_FOR_PASS_S)
             if head.status >= 500:
                 self._suspend_coalescing(now)
             return
         if not head.fields.has_date:
             lines += b"\r\nDate: " + exchange.worker.date
         stored_head = head.status, head.text, headers_to_store(lines)
-        entry = self._entry = CacheEntry(
-            slot, stored_head, b"", freshness, self._fetched_at, self._purge_seq
-        )
+        entry = self._entry = CacheEntry(slot, stored_head, b"", freshness, self._fetched_at, self._purge_seq)
         self._set_variant(entry)
         slot.vary = entry.vary
         entry.tags = parse_cache_tags(lines)
@@ -405,9 +381,7 @@ class CacheFill(ResponseFilter):
             if header_values(lines, name):
                 return f"the {name.decode()} header identifies a session"
         wall = self._exchange.worker.wall_offset + now
-        return check_storable(
-            status, lines, cache.defaults, personal=self._identity is None, now=wall
-        )
+        return check_storable(status, lines, cache.defaults, personal=self._identity is None, now=wall)
 
     def _mark_uncacheable(self, reason: str, now: float, pass_s: float = HIT_FOR_PASS_S) -> None:
         """Give up on caching the response, and disable coalescing for `pass_s` seconds."""
@@ -511,9 +485,7 @@ class WriteInvalidator(ResponseFilter):
         self._cache = cache
         self._exchange = exchange
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         exchange = self._exchange
         if 200 <= head.status < 400:
             host = exchange.client_info.host or exchange.host

@@ -63,9 +63,7 @@ class PurgeLog:
 
     def __init__(self) -> None:
         self.sequence = 0  # increases whenever purges are added
-        self._oldest_valid = (
-            0  # Entries with a lower number are invalid: their purges were dropped.
-        )
+        self._oldest_valid = 0  # Entries with a lower number are invalid: their purges were dropped.
         self._known: frozenset[PurgeRow] = frozenset()
         self._purges: deque[tuple[int, PurgeScope]] = deque(maxlen=PURGES_MAX)
 
@@ -90,9 +88,7 @@ class PurgeLog:
                 self._oldest_valid = self._purges[0][0]
             self._purges.append((self.sequence, scope))
 
-    def is_purged(
-        self, sequence: int, tags: Collection[str], host: str, path: str, route: str
-    ) -> bool:
+    def is_purged(self, sequence: int, tags: Collection[str], host: str, path: str, route: str) -> bool:
         """
         Whether a cached response has been purged.
 

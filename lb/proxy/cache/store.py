@@ -23,9 +23,7 @@ if TYPE_CHECKING:
     from lb.proxy.cache.coalescing import PendingFetch
 
 VARIANTS_MAX: Final = 16  # variants per cache key
-EMPTY_SLOTS_MAX: Final = (
-    10_000  # keys that have only metadata, such as why a response was not cached
-)
+EMPTY_SLOTS_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached
 EMPTY_SLOTS_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
 # A reader that takes no piece for this long has stalled. Not Final: tests patch it.
 STALLED_S = 1.0

@@ -14,9 +14,7 @@ if TYPE_CHECKING:
     from lb.proxy.sockets.tls import TlsTransport
 
 HTTPS_PORT: Final = 443
-UNKNOWN_ADDRESS: Final = (
-    "unknown"  # the address of a client that disconnected before getpeername(2)
-)
+UNKNOWN_ADDRESS: Final = "unknown"  # the address of a client that disconnected before getpeername(2)
 
 
 def peer_address(transport: asyncio.Transport) -> str:
@@ -38,9 +36,7 @@ def socket_addresses(transport: asyncio.Transport) -> ProxyAddresses | None:
     local = transport.get_extra_info("sockname")
     if not isinstance(peer, tuple):
         return None
-    return ProxyAddresses(
-        (normalise_peer_ip(peer[0]), peer[1]), (normalise_peer_ip(local[0]), local[1])
-    )
+    return ProxyAddresses((normalise_peer_ip(peer[0]), peer[1]), (normalise_peer_ip(local[0]), local[1]))
 
 
 def build_client_info(

@@ -63,12 +63,7 @@ class Server(ABC):
 
     @abstractmethod
     def respond(
-        self,
-        client: Client,
-        head: RequestHead,
-        started: float,
-        reply: Reply,
-        info: ClientInfo | None = None,
+        self, client: Client, head: RequestHead, started: float, reply: Reply, info: ClientInfo | None = None
     ) -> None:
         """Send a local response without routing. `info` overrides the connection's client info."""
 
@@ -241,15 +236,10 @@ class Client(ABC):
         """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
         if now >= self._rate_deadline:
             self.count_limit_hit("body_rate")
-            detail = (
-                "the request body is arriving more slowly than "
-                f"{self.config_key('limits.body_rate')}"
-            )
+            detail = f"the request body is arriving more slowly than {self.config_key('limits.body_rate')}"
             exchange.on_client_timeout("client_slow", detail)
         else:
-            detail = (
-                f"{self.config_key('timeouts.stall')} expired while waiting for the request body"
-            )
+            detail = f"{self.config_key('timeouts.stall')} expired while waiting for the request body"
             exchange.on_client_timeout("client_timeout", detail)
 
     def config_key(self, key: str) -> str:

@@ -62,18 +62,14 @@ class ConnectionLimits:
             lambda reason: meters.counter(name, listener=listener, reason=reason)
         )
         self.limits: SlotCache[str] = SlotCache(
-            lambda limit: meters.counter(
-                "lb_limit_rejections_total", listener=listener, limit=limit
-            )
+            lambda limit: meters.counter("lb_limit_rejections_total", listener=listener, limit=limit)
         )
         self.streams = meters.counter("lb_http2_streams_total", listener=listener)
         self._resets: SlotCache[str] = SlotCache(
             lambda reason: meters.counter("lb_http2_resets_total", listener=listener, reason=reason)
         )
         self._goaways: SlotCache[str] = SlotCache(
-            lambda reason: meters.counter(
-                "lb_http2_goaways_total", listener=listener, reason=reason
-            )
+            lambda reason: meters.counter("lb_http2_goaways_total", listener=listener, reason=reason)
         )
 
     def count_accepted(self) -> None:

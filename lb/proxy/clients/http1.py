@@ -57,12 +57,7 @@ from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
 from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_available
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
-from lb.proxy.clients.addresses import (
-    UNKNOWN_ADDRESS,
-    build_client_info,
-    build_proxy_header,
-    peer_address,
-)
+from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_client_info, build_proxy_header, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionLimits
@@ -163,9 +158,7 @@ class ClientConnection(Client):
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._splice_enabled = (
-            False  # The client has sent a large body, so `HeadFirstReader` reads from it.
-        )
+        self._splice_enabled = False  # The client has sent a large body, so `HeadFirstReader` reads from it.
         self._read_paused = False  # The exchange paused reading because the backend is slow.
         self._watching_pause = False
         self._linger_until = NEVER
@@ -202,10 +195,7 @@ class ClientConnection(Client):
     def can_keep_alive(self) -> bool:
         """Whether the connection can be kept alive after the current request."""
         return not (
-            self._last_request
-            or self.draining
-            or self._half_closed
-            or self._phase is _BODY  # unread body
+            self._last_request or self.draining or self._half_closed or self._phase is _BODY  # unread body
         )
 
     @property
@@ -652,11 +642,7 @@ class ClientConnection(Client):
             self._early_body = rest
             if not rest and fields.length < QUICKACK_BODY_MAX:
                 send_quickack(self._transport)
-            if (
-                fields.length >= UPLOAD_SPLICE_MIN
-                and not self._splice_enabled
-                and not self._is_tls()
-            ):
+            if fields.length >= UPLOAD_SPLICE_MIN and not self._splice_enabled and not self._is_tls():
                 self._splice_enabled = True
                 # duck-typed
                 self._transport.set_protocol(HeadFirstReader(self))  # type: ignore[arg-type]
@@ -688,15 +674,11 @@ class ClientConnection(Client):
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
             setting = self.config_key("limits.request_line")
             self.count_limit_hit("request_line")
-            self._reject_request(
-                Reply(414, "too_large", f"the request line exceeds {setting}"), buffer
-            )
+            self._reject_request(Reply(414, "too_large", f"the request line exceeds {setting}"), buffer)
         elif len(buffer) > limits.header_size:
             setting = self.config_key("limits.header_size")
             self.count_limit_hit("header_size")
-            self._reject_request(
-                Reply(431, "too_large", f"the request headers exceed {setting}"), buffer
-            )
+            self._reject_request(Reply(431, "too_large", f"the request headers exceed {setting}"), buffer)
         elif buffer:
             if self._phase is _IDLE:
                 self._phase = _HEAD

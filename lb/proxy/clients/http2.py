@@ -352,9 +352,7 @@ class Http2Connection(Http2Socket):
         elif isinstance(event, SettingsReceived | PingReceived):
             if not self._got_settings and isinstance(event, SettingsReceived):
                 settings = event.settings
-                self._goaway_fragile = all(
-                    settings.get(key) == value for key, value in PYTHON_H2_SETTINGS
-                )
+                self._goaway_fragile = all(settings.get(key) == value for key, value in PYTHON_H2_SETTINGS)
             self._got_settings = True
             self._charge_flood_tokens(CONTROL_COST, now)
         elif isinstance(event, ConnectionClosed):
@@ -415,9 +413,7 @@ class Http2Connection(Http2Socket):
             self._replay_events(self._waiting.pop(stream)[1], now)
         # However the client made the stream end, a backend may have worked for nothing.
         elapsed = (
-            RAPID_RESET_S
-            if stream.exchange is None or stream.is_shed
-            else now - stream.exchange.started
+            RAPID_RESET_S if stream.exchange is None or stream.is_shed else now - stream.exchange.started
         )
         stream.on_closed()
         if not self.streams:
@@ -428,9 +424,7 @@ class Http2Connection(Http2Socket):
     def _count_reset(self, cost: float, now: float) -> None:
         """Accept no more streams from a client that cancels too many; running ones may finish."""
         burst, rate = engines.RESET_RATE_LIMIT
-        self._reset_tokens = (
-            min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
-        )
+        self._reset_tokens = min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
         self._reset_refill_at = now
         if self._reset_tokens >= 0 or self._calm_goaway_sent or self.end_reason:
             return
@@ -446,9 +440,7 @@ class Http2Connection(Http2Socket):
     def _charge_flood_tokens(self, cost: float, now: float) -> None:
         """Charge `cost` tokens for unproductive input, and close if the bucket is empty."""
         burst, rate = engines.CONTROL_RATE_LIMIT
-        self._flood_tokens = (
-            min(self._flood_tokens + (now - self._flood_refill_at) * rate, burst) - cost
-        )
+        self._flood_tokens = min(self._flood_tokens + (now - self._flood_refill_at) * rate, burst) - cost
         self._flood_refill_at = now
         if self._flood_tokens < 0:
             self.terminate("enhance_your_calm")
@@ -474,9 +466,7 @@ class Http2Connection(Http2Socket):
         head = self._head
         if head is None or end_stream is not self._head_end_stream or fields != self._fields:
             limits = self.listener.limits
-            head = request_from_h2(
-                fields, head, limits.request_line, limits.headers, end_stream=end_stream
-            )
+            head = request_from_h2(fields, head, limits.request_line, limits.headers, end_stream=end_stream)
             if len(head.raw) > limits.header_size:
                 raise ClientError(431, "the request headers are too large", "limits.header_size")
             if head.fields.host != self._host:
@@ -526,9 +516,7 @@ class Http2Connection(Http2Socket):
         grows = self.worker.buffer_budget > 0 or any(
             each.is_forwarding_body for each in self.streams.values()
         )
-        engine.exempt_bytes = min(
-            self._read_paused, BUFFERED_UPLOAD_MAX if grows else engine.exempt_bytes
-        )
+        engine.exempt_bytes = min(self._read_paused, BUFFERED_UPLOAD_MAX if grows else engine.exempt_bytes)
         engine.update_connection_window()
         self.write_soon()
 
@@ -679,10 +667,7 @@ class Http2Connection(Http2Socket):
 
     def _start_waiting_requests(self) -> None:
         while (
-            self._waiting
-            and not self._holding_requests
-            and self._can_start_request()
-            and not self.end_reason
+            self._waiting and not self._holding_requests and self._can_start_request() and not self.end_reason
         ):
             now, stream = monotonic(), next(iter(self._waiting))
             fields, deferred = self._waiting.pop(stream)
@@ -698,16 +683,12 @@ class Http2Connection(Http2Socket):
     def _is_none_started(self) -> bool:
         """Whether all open requests are fully received and none has been started."""
         streams, waiting = self.engine.streams, self._waiting
-        return len(self.streams) == len(waiting) and all(
-            each.remote_closed for each in streams.values()
-        )
+        return len(self.streams) == len(waiting) and all(each.remote_closed for each in streams.values())
 
     def _replay_events(self, events: list[Event], now: float) -> None:
         """Process the events that arrived while a request was waiting to start."""
         if events:
-            self.adjust_buffered(
-                -sum(len(each.data) for each in events if isinstance(each, DataReceived))
-            )
+            self.adjust_buffered(-sum(len(each.data) for each in events if isinstance(each, DataReceived)))
             self._handle_events(events, now)
 
     def _abort_if_stalled(self, now: float) -> None:

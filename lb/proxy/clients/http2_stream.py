@@ -90,11 +90,7 @@ class Http2Stream(Client):
     def is_forwarding_body(self) -> bool:
         """Whether a backend is consuming the request body as it arrives."""
         exchange = self.exchange
-        return (
-            not (self._request_done or self._read_paused)
-            and exchange is not None
-            and exchange.has_backend
-        )
+        return not (self._request_done or self._read_paused) and exchange is not None and exchange.has_backend
 
     @property
     def sent_bytes(self) -> int:
@@ -135,9 +131,7 @@ class Http2Stream(Client):
         would wait for it forever, while the unread ones use up the connection's share.
         """
         connection = self._connection
-        return not connection.write_paused and connection.engine.can_send(
-            self.id, PROGRESS_BYTES_MIN
-        )
+        return not connection.write_paused and connection.engine.can_send(self.id, PROGRESS_BYTES_MIN)
 
     # Called by the connection: input from the client.
 
@@ -331,9 +325,7 @@ class Http2Stream(Client):
         except H2ClosedError:
             return 0
         self._queued_estimate += len(payload) + OBJECT_BYTES
-        if self._queued_estimate > QUEUED_MAX or (
-            engine.queued and connection.worker.budget.under_pressure
-        ):
+        if self._queued_estimate > QUEUED_MAX or (engine.queued and connection.worker.budget.under_pressure):
             connection.write()
             queued = self._queued_estimate = engine.queued_body_size(self.id)
             if queued > QUEUED_MAX and not self.write_paused:
@@ -449,9 +441,7 @@ class Http2Stream(Client):
             self._connection.engine.grow_windows(self.id)
         if self._read_paused:
             self._read_paused = False
-            self._release_window(
-                flows=has_backend and monotonic() < self._read_paused_at + BRIEF_PAUSE_S
-            )
+            self._release_window(flows=has_backend and monotonic() < self._read_paused_at + BRIEF_PAUSE_S)
             if not self._request_done and not self.write_paused:
                 self._start_body_timers()
 

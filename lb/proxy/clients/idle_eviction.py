@@ -28,9 +28,7 @@ NETWORK_IDLE_MIN: Final = 16  # A network loses keep-alive connections only if i
 NETWORK_IDLE_DIVISOR: Final = 4  # and at least 1/NETWORK_IDLE_DIVISOR of all idle connections.
 EVICTIONS_PER_TICK: Final = 256
 _TCP_INFO_BYTES: Final = 28
-_QUEUE_LENGTH_OFFSET: Final = (
-    24  # offset of `tcpi_unacked`: a listening socket's accept queue length
-)
+_QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
 
 IdleConnection = ClientConnection | Http2Connection | TlsTransport
 EvictionCandidate = tuple[bool, str, IdleConnection]
@@ -47,10 +45,7 @@ def accept_queue_length(sock: socket.socket) -> int:
 def evict_idle_connections(watched: Iterable[HasDeadline], listener: str, wanted: int) -> bool:
     """Evict up to `wanted` idle connections, and return whether any was evicted."""
     candidates = _idle_connections(watched, listener)
-    unused, idle = (
-        _group_by_network(candidates, used=False),
-        _group_by_network(candidates, used=True),
-    )
+    unused, idle = (_group_by_network(candidates, used=False), _group_by_network(candidates, used=True))
     threshold = max(NETWORK_IDLE_MIN, len(candidates) // NETWORK_IDLE_DIVISOR)
     for evicted in range(min(wanted, EVICTIONS_PER_TICK)):
         if unused:
@@ -84,9 +79,7 @@ def _idle_connections(watched: Iterable[HasDeadline], listener: str) -> list[Evi
     return sorted(candidates, key=lambda each: each[2].deadline)
 
 
-def _group_by_network(
-    candidates: list[EvictionCandidate], *, used: bool
-) -> FairQueue[IdleConnection]:
+def _group_by_network(candidates: list[EvictionCandidate], *, used: bool) -> FairQueue[IdleConnection]:
     groups: FairQueue[IdleConnection] = FairQueue()
     for was_used, address, connection in candidates:
         if was_used is used:

@@ -100,9 +100,7 @@ class ProxyHeaderReader:
 
     def on_deadline(self, now: float) -> None:
         key = f"listener.{self._client.listener.name}.timeouts.header"
-        self._reject_connection(
-            "proxy_timeout", f"{key} expired while waiting for the PROXY header"
-        )
+        self._reject_connection("proxy_timeout", f"{key} expired while waiting for the PROXY header")
 
     # Internals.
 

@@ -46,13 +46,8 @@ class UntrustedProxyDetector:
             return
         claims_https = _FORWARDED_HTTPS.search(head) is not None
         proto = "https" if claims_https else "nothing"
-        meters.view[
-            meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=proto)
-        ] += 1
-        if (
-            claims_https
-            and self._now - self._warned_at.get(listener, -WARN_INTERVAL_S) >= WARN_INTERVAL_S
-        ):
+        meters.view[meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=proto)] += 1
+        if claims_https and self._now - self._warned_at.get(listener, -WARN_INTERVAL_S) >= WARN_INTERVAL_S:
             self._warned_at[listener] = self._now
             log.warning(
                 "listener %s: ignoring X-Forwarded-Proto: https from untrusted address %s; if "

@@ -161,8 +161,7 @@ class LoadedPlugin:
         if again and now - self._slow_logged_at >= SLOW_LOGGED_EVERY_S:
             self._slow_logged_at = now
             self._log.warning(
-                "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that "
-                "time",
+                "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that time",
                 *(self.name, self.config_path, seconds * 1000, hook, request_id),
             )
 
@@ -193,9 +192,7 @@ class PluginChain:
         cookies: Iterable[str] = (),
     ) -> None:
         self.plugins = tuple(plugins)
-        self.replaced_statuses = frozenset(
-            replaced
-        )  # Backend statuses that get a custom error page.
+        self.replaced_statuses = frozenset(replaced)  # Backend statuses that get a custom error page.
         self.stripped_headers = tuple(stripped)  # Identity headers to strip from client requests.
         # Other plugins' private cookies.
         self.cookies = frozenset(each.encode() for each in cookies)
@@ -203,9 +200,7 @@ class PluginChain:
         self.sampling = False  # Time the next request's hooks for the metrics.
         self._request_hooks: tuple[tuple[RequestHook, LoadedPlugin, int], ...] = ()
         self._response_hooks: tuple[tuple[ResponseHook, LoadedPlugin, int], ...] = ()
-        self._finish_hooks: tuple[
-            tuple[Callable[[Request, Result], None], LoadedPlugin, int], ...
-        ] = ()
+        self._finish_hooks: tuple[tuple[Callable[[Request, Result], None], LoadedPlugin, int], ...] = ()
         self.rebuild_hooks(monotonic())
 
     def rebuild_hooks(self, now: float) -> None:
@@ -230,9 +225,7 @@ class PluginChain:
         self._request_hooks = tuple(on_request)
         self._response_hooks = tuple(reversed(on_response))
         self._finish_hooks = tuple(reversed(on_finish))
-        self.sees_response = bool(
-            on_response or self.replaced_statuses
-        )  # The chain needs to see responses.
+        self.sees_response = bool(on_response or self.replaced_statuses)  # The chain needs to see responses.
         self.has_finish_hooks = bool(on_finish)  # The chain has `on_finish` hooks.
         self.has_late_hooks = self.sees_response or self.has_finish_hooks
 
@@ -273,9 +266,7 @@ class PluginChain:
         state.request_index = len(self.plugins)
         return None
 
-    def run_response_hooks(
-        self, req: Request, res: Response, after: int | None = None
-    ) -> HookResult:
+    def run_response_hooks(self, req: Request, res: Response, after: int | None = None) -> HookResult:
         """Run `on_response` in reverse order, for the plugins that saw the request."""
         state: RequestState = req
         before = monotonic()

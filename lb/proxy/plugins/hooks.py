@@ -61,9 +61,7 @@ def run_request_plugins(
         fallback: A local reply to send, instead of proxying, if no plugin replies.
     """
     req = Request(exchange)
-    if (
-        chain.stripped_headers
-    ):  # Strip them even from a trusted proxy, which forwards its clients' headers.
+    if chain.stripped_headers:  # Strip them even from a trusted proxy, which forwards its clients' headers.
         for name in chain.stripped_headers:
             req.headers.remove(name)
     if chain.cookies and any(name in exchange.head.fields.block for name in chain.cookies):
@@ -112,12 +110,8 @@ class PluginHooks(ResponseFilter):
 
     # Class-level defaults, so that requests that never use these do not pay to initialise them.
     plugin = ""  # The name of the plugin that replied.
-    _deferred: list[Callable[[], None]] | None = (
-        None  # Response events queued during an async hook.
-    )
-    _early_body: list[tuple[bytes, bool]] | None = (
-        None  # Body data received during async `on_request`.
-    )
+    _deferred: list[Callable[[], None]] | None = None  # Response events queued during an async hook.
+    _early_body: list[tuple[bytes, bool]] | None = None  # Body data received during async `on_request`.
     _transforms: tuple[Transform, ...] = ()
     _tries: tuple[Try, ...] = ()
     # A replacement reply, sent after the backend's response ends so that the connection is
@@ -158,17 +152,13 @@ class PluginHooks(ResponseFilter):
         elif outcome is None:
             self._forward_request()
         else:
-            self._start_async_hook(
-                "on_request", self._req.request_index, outcome, self._resume_request_hooks
-            )
+            self._start_async_hook("on_request", self._req.request_index, outcome, self._resume_request_hooks)
 
     def _resume_request_hooks(self, reply: Reply | None) -> None:
         if reply is not None:
             self._handle_request_outcome(reply)
         else:
-            self._handle_request_outcome(
-                self._chain.run_request_hooks(self._req, self._req.request_index)
-            )
+            self._handle_request_outcome(self._chain.run_request_hooks(self._req, self._req.request_index))
 
     def _forward_request(self) -> None:
         """Apply the plugins' changes to the request, and forward it."""
@@ -185,9 +175,7 @@ class PluginHooks(ResponseFilter):
         for payload, whole in early or ():
             # The transforms and the body framing were not known until now.
             self.on_request_data(payload, end_stream=whole)
-            if (
-                exchange.is_finished or self._response_hooked
-            ):  # A local reply is already in progress.
+            if exchange.is_finished or self._response_hooked:  # A local reply is already in progress.
                 return
         if req.new_body is not None:
             exchange.replace_body(req.new_body)
@@ -234,9 +222,7 @@ class PluginHooks(ResponseFilter):
             return  # A plugin has replaced the body, so the original is discarded.
         if req.transforms:
             try:
-                payload = (_transform_last_chunk if end_stream else _transform_chunk)(
-                    req.transforms, payload
-                )
+                payload = (_transform_last_chunk if end_stream else _transform_chunk)(req.transforms, payload)
             except PLUGIN_FAILURES as error:
                 self._transform_failed("on_request", error)
                 return
@@ -258,21 +244,14 @@ class PluginHooks(ResponseFilter):
 
         self._await_response_hooks(res, self._chain.run_response_hooks(self._req, res), on_done)
 
-    def send_head(
-        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
-    ) -> None:
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Run the `on_response` hooks on the response headers."""
         chain, exchange = self._chain, self._exchange
         if not chain.sees_response or self._response_hooked:
             self.next_filter.send_head(head, body, payload, now)
             return
-        if (
-            head.status in chain.replaced_statuses
-            and (page := self._error_page_for(head)) is not None
-        ):
-            self._replace_response(
-                head, body, page, now
-            )  # The hooks run on the error page instead.
+        if head.status in chain.replaced_statuses and (page := self._error_page_for(head)) is not None:
+            self._replace_response(head, body, page, now)  # The hooks run on the error page instead.
             return
         self._response_hooked = True
         res = Response(head, exchange.backend_key, body is not None, exchange.endpoint_name)
@@ -419,12 +398,7 @@ class PluginHooks(ResponseFilter):
         return replace(reply, status=res.status, headers=fields, body=body)
 
     def _forward_response(
-        self,
-        head: ResponseHead,
-        body: BodyReader | None,
-        payload: BytesLike,
-        now: float,
-        res: ResponseState,
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float, res: ResponseState
     ) -> None:
         """Forward a response with the plugins' changes applied."""
         if res.transforms and body is not None:
@@ -443,9 +417,7 @@ class PluginHooks(ResponseFilter):
 
     # Async hooks.
 
-    def _await_response_hooks(
-        self, res: Response, outcome: HookResult, on_done: ReplyCallback
-    ) -> None:
+    def _await_response_hooks(self, res: Response, outcome: HookResult, on_done: ReplyCallback) -> None:
         """Call `on_done` once all `on_response` hooks have finished, or one of them has replied."""
         if outcome is None or isinstance(outcome, Reply):
             on_done(outcome)
@@ -456,9 +428,7 @@ class PluginHooks(ResponseFilter):
                 on_done(reply)
             else:
                 at = self._req.response_index
-                self._await_response_hooks(
-                    res, self._chain.run_response_hooks(self._req, res, at), on_done
-                )
+                self._await_response_hooks(res, self._chain.run_response_hooks(self._req, res, at), on_done)
 
         self._start_async_hook("on_response", self._req.response_index, outcome, resume_hooks)
 
@@ -564,9 +534,7 @@ def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:
     )
 
 
-def _apply_response_changes(
-    head: ResponseHead, res: ResponseState, *, has_body: bool
-) -> ResponseHead:
+def _apply_response_changes(head: ResponseHead, res: ResponseState, *, has_body: bool) -> ResponseHead:
     fields = head.fields.copy()
     if res._headers is not None:
         fields.forwarded = res._headers.forwarded

@@ -31,13 +31,7 @@ from lb.plugin.loader import (
     load_plugin_class,
     unload_modules,
 )
-from lb.proxy.plugins.chain import (
-    DISABLED_S,
-    ERRORS_MAX,
-    ERRORS_WITHIN_S,
-    LoadedPlugin,
-    PluginChain,
-)
+from lb.proxy.plugins.chain import DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, LoadedPlugin, PluginChain
 from lb.proxy.sockets.deadlines import NEVER
 from lb.support.safe_open import set_public_only_files
 from lb.telemetry.local_counters import SlotCache
@@ -61,13 +55,7 @@ log = logging.getLogger(__name__)
 class WorkerContext:
     """The worker's implementation of the plugin context, for one configured plugin instance."""
 
-    def __init__(
-        self,
-        name: str,
-        config_path: str,
-        host: PluginHost,
-        rng: random.Random,
-    ) -> None:
+    def __init__(self, name: str, config_path: str, host: PluginHost, rng: random.Random) -> None:
         self.log = logging.getLogger(f"lb.plugin.{name}")
         self.config_path = config_path
         self.rng = rng
@@ -117,9 +105,7 @@ class WorkerContext:
         if self._stopped or len(self._tasks) >= TASKS_MAX:
             work.close()
             if not self._stopped:
-                raise RuntimeError(
-                    f"this plugin already has the maximum of {TASKS_MAX} running tasks"
-                )
+                raise RuntimeError(f"this plugin already has the maximum of {TASKS_MAX} running tasks")
             return
         task = self._host.loop.create_task(work)
         self._tasks.add(task)
@@ -192,10 +178,7 @@ class PluginHost:
         self._gc_due = False  # Plugin code was unloaded, so a garbage collection is due.
 
     def apply_config(
-        self,
-        config: WorkerConfig,
-        sources: Mapping[str, bytes],
-        listeners: Iterable[Listener],
+        self, config: WorkerConfig, sources: Mapping[str, bytes], listeners: Iterable[Listener]
     ) -> None:
         """
         Apply the plugin config in `config` to all new requests.
@@ -252,24 +235,16 @@ class PluginHost:
         """The names of all loaded plugins, including those that only in-flight requests use."""
         return {loaded.name for loaded in self._contexts}
 
-    def get_chain(
-        self, listener: Listener, route: Route | None, upstream: str
-    ) -> PluginChain | None:
+    def get_chain(self, listener: Listener, route: Route | None, upstream: str) -> PluginChain | None:
         """Return the chain for a listener, route and upstream, or None if it would do nothing."""
         key = (listener.name, route.name if route is not None else "", upstream)
         if key not in self._chains:
             plugins = self._plugins_for(listener, route)
             stripped = sorted(self._identity_headers.get(upstream, ()))
             replaced = listener.replace_errors if upstream else ()
-            cookies = (
-                _private_cookies(self._plugins.values()) - _private_cookies(plugins)
-                if upstream
-                else ()
-            )
+            cookies = _private_cookies(self._plugins.values()) - _private_cookies(plugins) if upstream else ()
             wanted = plugins or stripped or replaced or cookies
-            self._chains[key] = (
-                PluginChain(plugins, stripped, replaced, cookies) if wanted else None
-            )
+            self._chains[key] = PluginChain(plugins, stripped, replaced, cookies) if wanted else None
         return self._chains[key]
 
     def _plugins_for(self, listener: Listener, route: Route | None) -> list[LoadedPlugin]:
@@ -319,12 +294,8 @@ class PluginHost:
                 if due:
                     chain.rebuild_hooks(now)
         for loaded in due:
-            loaded.last_success = (
-                -ERRORS_WITHIN_S
-            )  # Ignore successes recorded for its placeholder hook.
-            loaded.plugin.ctx.log.warning(
-                "plugin %s (%s) is enabled again", loaded.name, loaded.config_path
-            )
+            loaded.last_success = -ERRORS_WITHIN_S  # Ignore successes recorded for its placeholder hook.
+            loaded.plugin.ctx.log.warning("plugin %s (%s) is enabled again", loaded.name, loaded.config_path)
         self._disabled -= due
         for name in {loaded.name for loaded in due}:
             self._update_disabled_gauge(name)
@@ -423,12 +394,7 @@ class PluginHost:
             if isinstance(getattr(plugin, each), str):
                 setattr(plugin, each, (getattr(plugin, each),))
         loaded = LoadedPlugin(
-            plugin,
-            use.place,
-            code.file,
-            self.meters,
-            self._disable_plugin,
-            fail_open=use.on_error == "open",
+            plugin, use.place, code.file, self.meters, self._disable_plugin, fail_open=use.on_error == "open"
         )
         loaded.name, loaded.digest = use.plugin, code.digest
         assert isinstance(plugin.ctx, WorkerContext), "internal error: the plugin was not started"
@@ -442,21 +408,11 @@ class PluginHost:
         for chain in self._chains.values():
             if chain is not None and loaded in chain.plugins:
                 chain.rebuild_hooks(now)
-        meanwhile = (
-            "processed without the plugin" if loaded.fail_open else "rejected with status 500"
-        )
+        meanwhile = "processed without the plugin" if loaded.fail_open else "rejected with status 500"
         loaded.plugin.ctx.log.error(
             "plugin %s (%s) is disabled for %g s: it failed %d times within %g s, most recently "
             "with %s; until then, requests are %s",
-            *(
-                loaded.name,
-                loaded.config_path,
-                DISABLED_S,
-                ERRORS_MAX,
-                ERRORS_WITHIN_S,
-                reason,
-                meanwhile,
-            ),
+            *(loaded.name, loaded.config_path, DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, reason, meanwhile),
         )
 
     def _update_disabled_gauge(self, name: str) -> None:
@@ -476,9 +432,7 @@ class PluginHost:
             if kind != category or not own:
                 continue
             try:
-                found.append(
-                    (own, find_extensions(load_module(self._code_entry(code)), category)[own])
-                )
+                found.append((own, find_extensions(load_module(self._code_entry(code)), category)[own]))
             except (PluginError, KeyError) as error:
                 log.error("%s %s cannot be loaded: %s", category.replace("_", " "), own, error)
         return found
@@ -497,9 +451,7 @@ class _FailedPlugin(Plugin[None]):
         """Schedule the next attempt with exponential backoff, or later if this one was slow."""
         self._backoff_s = min(self._backoff_s * 2 or START_RETRY_S, START_RETRY_S_MAX)
         self.duration_s = took = now - began
-        self.retry_at = (
-            NEVER if took > START_S_MAX else now + max(self._backoff_s, took / START_SHARE_MAX)
-        )
+        self.retry_at = NEVER if took > START_S_MAX else now + max(self._backoff_s, took / START_SHARE_MAX)
 
     def on_request(self, req: object) -> None:
         raise RuntimeError(f"the plugin could not be started: {self.reason}")

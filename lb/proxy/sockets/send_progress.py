@@ -24,9 +24,7 @@ def unacked_bytes(transport: asyncio.Transport) -> int:
     """Return the number of unacknowledged bytes in the transport's and the kernel's buffers."""
     buffered = transport.get_write_buffer_size()
     try:
-        kernel_queue = ioctl(
-            transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4)
-        )
+        kernel_queue = ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
     except OSError:
         return buffered  # The socket is closed.
     return buffered + int.from_bytes(kernel_queue, sys.byteorder)

@@ -400,13 +400,7 @@ async def connect_tls(
     handshake: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     app = app_factory()
     transport = TlsTransport(
-        context,
-        app,
-        _HandshakeWaiter(handshake),
-        server=False,
-        name=name,
-        preface=preface,
-        session=session,
+        context, app, _HandshakeWaiter(handshake), server=False, name=name, preface=preface, session=session
     )
     try:
         await connect(lambda: transport)

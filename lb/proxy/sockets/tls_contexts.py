@@ -33,11 +33,7 @@ log = logging.getLogger(__name__)
 PLAIN_HTTP: Final = "HTTP_REQUEST"  # OpenSSL's reason code for plain HTTP sent to a TLS port
 NO_CERTIFICATE: Final = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
 _VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-_CLIENT_AUTH: Final = {
-    "none": ssl.CERT_NONE,
-    "request": ssl.CERT_OPTIONAL,
-    "require": ssl.CERT_REQUIRED,
-}
+_CLIENT_AUTH: Final = {"none": ssl.CERT_NONE, "request": ssl.CERT_OPTIONAL, "require": ssl.CERT_REQUIRED}
 
 PemByDigest = Mapping[str, bytes]  # PEM data by digest
 
@@ -59,9 +55,7 @@ class ServerTls:
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
         self._counts: SlotCache[tuple[str, str]] = SlotCache(
-            lambda key: worker.meters.counter(
-                name, listener=listener, result=key[0], version=key[1]
-            )
+            lambda key: worker.meters.counter(name, listener=listener, result=key[0], version=key[1])
         )
 
     def configure(self, listener: Listener, policy: ListenerTls, pem_data: PemByDigest) -> None:
@@ -118,9 +112,7 @@ class ServerTls:
         self._worker.view[self._counts[result, ""]] += 1
         if isinstance(error, ssl.SSLError) and error.reason == PLAIN_HTTP:
             return self._worker.render_reply(
-                Reply(400, "client_error", "this port requires TLS: use https://"),
-                close=True,
-                method=b"",
+                Reply(400, "client_error", "this port requires TLS: use https://"), close=True, method=b""
             )
         if self._requests_client_cert:
             self._log_client_cert_error(transport, error)
@@ -173,8 +165,7 @@ def suppress_sni_errors() -> None:
 
     def hook(unraisable: Any) -> None:
         if not (
-            isinstance(unraisable.exc_value, UnicodeDecodeError)
-            and isinstance(unraisable.object, bytes)
+            isinstance(unraisable.exc_value, UnicodeDecodeError) and isinstance(unraisable.object, bytes)
         ):
             previous(unraisable)
 
@@ -194,10 +185,7 @@ def _group_certificates(certificates: Iterable[CertificateRef]) -> list[list[Cer
 
 
 def _server_context(
-    policy: ListenerTls,
-    group: Iterable[CertificateRef],
-    pem_data: PemByDigest,
-    protocols: list[str],
+    policy: ListenerTls, group: Iterable[CertificateRef], pem_data: PemByDigest, protocols: list[str]
 ) -> ssl.SSLContext:
     context = new_context(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = _VERSIONS[policy.minimum]

@@ -43,16 +43,10 @@ SYNC_HASH_BYTES_MAX: Final = 8 * 1024**2  # up to this size, the first request w
 HASH_READ_BYTES: Final = 1024**2  # read size for hashing
 _RECHECK_S: Final = 1.0  # recheck interval for precompressed variants and remote files
 _WARM_S: Final = 60.0  # how long a name is assumed to stay in the kernel's dentry cache
-STAT_INTERVAL_S: Final = (
-    0.01  # minimum interval between `stat` calls; no deployment finishes sooner
-)
-_RECENT_CHANGE_NS: Final = (
-    100_000_000  # a change this soon after another may leave the timestamps the same
-)
+STAT_INTERVAL_S: Final = 0.01  # minimum interval between `stat` calls; no deployment finishes sooner
+_RECENT_CHANGE_NS: Final = 100_000_000  # a change this soon after another may leave the timestamps the same
 _VARIANT_LAG_S: Final = 600.0  # a variant may be this much older, as deployments copy in any order
-_PLACEHOLDER_MTIME_MAX: Final = (
-    315_619_200  # 1980: images and archives use dates up to this for "no date"
-)
+_PLACEHOLDER_MTIME_MAX: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
 _INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
@@ -95,9 +89,7 @@ class Representation:
         self.size = stamp[2]
         self.lines = lines  # response header lines, except ETag
         self.modified = modified
-        self.deployed_at = (
-            stamp[4] // 10**9
-        )  # ctime in seconds, because deployments preserve the mtime
+        self.deployed_at = stamp[4] // 10**9  # ctime in seconds, because deployments preserve the mtime
         self.status = OK
         self.body = b""  # the content of a small file; a large one is kept open in `file`
         self.file: OpenFile | None = None
@@ -108,9 +100,7 @@ class Representation:
         self.etag = etag
         tag = b"\r\nETag: " + etag if etag else b""
         text = b"%d %b" % (self.status, REASONS[self.status])
-        self.head = build_response_head(
-            self.status, text, self.lines + tag, self.size, has_date=False
-        )
+        self.head = build_response_head(self.status, text, self.lines + tag, self.size, has_date=False)
         self.head_304 = derive_response_head(self.head, Selection(NOT_MODIFIED, 0, 0))
         self.full_selection = Selection(self.status, 0, self.size)
 
@@ -123,19 +113,9 @@ class Representation:
 class CachedFile:
     """A cache entry: the variants of one file by content coding, with "" for the original."""
 
-    __slots__ = (
-        "absent",
-        "checked_at",
-        "original",
-        "remote",
-        "second_chance",
-        "used_at",
-        "variants",
-    )
+    __slots__ = ("absent", "checked_at", "original", "remote", "second_chance", "used_at", "variants")
 
-    def __init__(
-        self, variants: dict[str, Representation], absent: tuple[str, ...], *, remote: bool
-    ) -> None:
+    def __init__(self, variants: dict[str, Representation], absent: tuple[str, ...], *, remote: bool) -> None:
         self.variants = variants
         self.original = variants[""]
         self.absent = absent  # paths that invalidate this entry if they appear
@@ -189,9 +169,7 @@ def stamp_from_stat(found: os.stat_result) -> FileStamp:
 class FileCache:
     """One directory with one set of settings. Methods run on the event loop unless noted."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, settings: Files, private: tuple[str, ...]
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, settings: Files, private: tuple[str, ...]) -> None:
         self.settings = settings
         self.private = private
         self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of the limits
@@ -282,11 +260,7 @@ class FileCache:
                 for variant in result.variants.values():
                     if variant.file is not None and not variant.etag:
                         self._schedule_etag(variant, variant.file)
-            elif (
-                isinstance(result, MissingFile)
-                and result.stamp
-                and len(result.name) <= NAME_CACHED_MAX
-            ):
+            elif isinstance(result, MissingFile) and result.stamp and len(result.name) <= NAME_CACHED_MAX:
                 if len(self._missing) >= ENTRIES_MAX:
                     self._missing.clear()
                 self._missing[result.name] = result
@@ -311,16 +285,11 @@ class FileCache:
         """Log a file error, at most once a minute."""
         if monotonic() - self._logged_at >= 60:
             self._logged_at = monotonic()
-            log.warning(
-                "files: %r in %s: %s", name, self.settings.folder, describe_read_error(error)
-            )
+            log.warning("files: %r in %s: %s", name, self.settings.folder, describe_read_error(error))
 
     def _insert(self, name: str, entry: CachedFile) -> None:
         self._evict(name)
-        if any(
-            variant.stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
-            for variant in entry.variants.values()
-        ):
+        if any(variant.stamp[4] + _RECENT_CHANGE_NS > time.time_ns() for variant in entry.variants.values()):
             return
         self._entries[name] = entry
         self._memory += entry.size
@@ -397,11 +366,7 @@ class FileCache:
     def _open_variant(self, name: str, coding: str, suffix: str) -> Representation:
         settings = self.settings
         fd = open_beneath(
-            settings.folder,
-            name + suffix,
-            links=settings.links,
-            public=settings.public,
-            private=self.private,
+            settings.folder, name + suffix, links=settings.links, public=settings.public, private=self.private
         )
         file = OpenFile(fd)
         found = os.fstat(fd)
@@ -427,9 +392,7 @@ class FileCache:
             variant.body = file.read(stamp[2] + 1, 0)
             if len(variant.body) != stamp[2]:  # The file is being written, so serve what was read.
                 variant.size = len(variant.body)
-            variant.set_etag(
-                _format_etag(blake2b(variant.body, digest_size=_TAG_BYTES).hexdigest())
-            )
+            variant.set_etag(_format_etag(blake2b(variant.body, digest_size=_TAG_BYTES).hexdigest()))
             return variant
         variant.file = file
         if stamp in self._hashes or stamp[2] <= SYNC_HASH_BYTES_MAX:

@@ -43,9 +43,7 @@ class FileOrigin(LocalOrigin):
         "_socket",
     )  # fmt: skip
 
-    def __init__(
-        self, file: OpenFile, disk: DiskThreads, head: ResponseHead, start: int, end: int
-    ) -> None:
+    def __init__(self, file: OpenFile, disk: DiskThreads, head: ResponseHead, start: int, end: int) -> None:
         super().__init__()
         self._file = file
         self._disk = disk
@@ -151,9 +149,7 @@ class FileOrigin(LocalOrigin):
                 return
         self._schedule_send()
 
-    def _call_sendfile(
-        self, exchange: ExchangeInterface, client: asyncio.Transport, size: int
-    ) -> int:
+    def _call_sendfile(self, exchange: ExchangeInterface, client: asyncio.Transport, size: int) -> int:
         """Call sendfile(2). Return the bytes sent, or -1 after a failure or fallback to copying."""
         try:
             sent = os.sendfile(socket_fd(client), self._file.fd, self._at, size)

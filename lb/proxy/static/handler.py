@@ -50,9 +50,7 @@ if TYPE_CHECKING:
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 _NOT_FOUND: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
-_BUSY: Final = Reply(
-    503, "resource_limited", "too many requests are waiting for disk I/O in this directory"
-)
+_BUSY: Final = Reply(503, "resource_limited", "too many requests are waiting for disk I/O in this directory")
 TARGET_CACHED_MAX: Final = 256  # longest request target that is cached, in bytes
 _COMPLETE_BODY: Final = LengthBody(0)  # used when the whole body is passed with the headers
 
@@ -111,9 +109,7 @@ class StaticHandler:
         self._cache.responses[reply.status // 100] += 1
         exchange.respond(reply)
 
-    def _serve_file(
-        self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool
-    ) -> bool:
+    def _serve_file(self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool) -> bool:
         now = monotonic()
         found = self._cache.get_cached(name, now)
         if isinstance(found, CachedFile) and self._send_file(exchange, found, now):
@@ -138,12 +134,7 @@ class StaticHandler:
             self._send_reply(exchange, _BUSY)
 
     def _on_lookup_done(
-        self,
-        exchange: ExchangeInterface,
-        target: bytes,
-        result: LookupResult | OSError,
-        *,
-        fallback: bool,
+        self, exchange: ExchangeInterface, target: bytes, result: LookupResult | OSError, *, fallback: bool
     ) -> bool:
         """Respond with the result of a disk lookup. Return False to use the upstream."""
         match result:
@@ -156,18 +147,12 @@ class StaticHandler:
             case PermissionError():
                 self._send_reply(
                     exchange,
-                    Reply(
-                        403,
-                        "denied",
-                        "the user that runs Accord has no permission to read the file",
-                    ),
+                    Reply(403, "denied", "the user that runs Accord has no permission to read the file"),
                 )
             case FileNotFoundError() if exchange.has_upstream:
                 return False  # Use the upstream while a deployment recreates the directory.
             case OSError():
-                self._send_reply(
-                    exchange, Reply(503, "our_error", "cannot read the directory or its disk")
-                )
+                self._send_reply(exchange, Reply(503, "our_error", "cannot read the directory or its disk"))
             case _ if fallback:
                 self._send_reply(exchange, _NOT_FOUND)
             case _:
@@ -179,9 +164,7 @@ class StaticHandler:
         if exchange.has_upstream:
             return False
         accept = header_values(exchange.head.fields.block, b"accept") if self._fallback else []
-        if not (
-            accepts_html(accept) and self._serve_file(exchange, b"", self._fallback, fallback=True)
-        ):
+        if not (accepts_html(accept) and self._serve_file(exchange, b"", self._fallback, fallback=True)):
             self._send_reply(exchange, _NOT_FOUND)
         return True
 
@@ -227,9 +210,7 @@ class StaticHandler:
         self._send_selection(exchange, variant, selection, now)
         return True
 
-    def _is_allowed(
-        self, guards: FileGuards, exchange: ExchangeInterface, variant: Representation
-    ) -> bool:
+    def _is_allowed(self, guards: FileGuards, exchange: ExchangeInterface, variant: Representation) -> bool:
         """Whether this request may access the file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
@@ -239,9 +220,7 @@ class StaticHandler:
             return allowed
         headers = _TrackedHeaders(head.fields.block)
         guard = guards.find_guard(
-            FileRequest(
-                normalise_host(host), path.decode("ascii"), head.method.decode(), headers.values
-            ),
+            FileRequest(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.values),
             variant.path[len(os.path.join(self._cache.settings.folder, "")) :],
             variant.real_path,
             variant.suffix,
@@ -260,16 +239,11 @@ class StaticHandler:
         if status == NOT_MODIFIED:
             head = variant.head_304
         elif status == PARTIAL_CONTENT:
-            head, body = (
-                derive_response_head(head, selection),
-                body[selection.start : selection.end],
-            )
+            head, body = (derive_response_head(head, selection), body[selection.start : selection.end])
         elif status != variant.status:
             content_range = selection.content_range.decode()
             exchange.respond(
-                Reply(
-                    status, "ok", "", (("Content-Range", content_range),) if content_range else ()
-                )
+                Reply(status, "ok", "", (("Content-Range", content_range),) if content_range else ())
             )
             return
         if status == NOT_MODIFIED or exchange.method == b"HEAD":

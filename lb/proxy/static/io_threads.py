@@ -45,9 +45,7 @@ class DiskThreads:
             except RuntimeError as error:  # No more threads can start; use the existing ones.
                 if not self._threads:
                     self.pending += 1
-                    self.loop.call_soon(
-                        self._on_job_done, on_done, OSError(errno.EAGAIN, str(error))
-                    )
+                    self.loop.call_soon(self._on_job_done, on_done, OSError(errno.EAGAIN, str(error)))
                     return
             else:
                 self._threads.append(thread)
@@ -104,9 +102,7 @@ class OpenFile:
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self.cached_until: dict[
-            int, float
-        ] = {}  # by offset: until when to assume it is in the page cache
+        self.cached_until: dict[int, float] = {}  # by offset: until when to assume it is in the page cache
 
     def read(self, size: int, offset: int) -> bytes:
         """Read `size` bytes at `offset`, or fewer at the end of the file."""

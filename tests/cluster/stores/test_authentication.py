@@ -53,9 +53,7 @@ class Certificates:
 
     @property
     def of_client(self) -> StoreTls:
-        return StoreTls(
-            ca=self.file("ca.pem"), cert=self.file("client.pem"), key=self.file("client.key")
-        )
+        return StoreTls(ca=self.file("ca.pem"), cert=self.file("client.pem"), key=self.file("client.key"))
 
 
 @pytest.fixture
@@ -87,9 +85,7 @@ def secured(kind: str, by: Certificates) -> Server:
 
 
 @asynccontextmanager
-async def journal_at(
-    server: Server, tls: StoreTls, user: str, password: str
-) -> AsyncIterator[Journal]:
+async def journal_at(server: Server, tls: StoreTls, user: str, password: str) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = server.url.replace("://", f"://{user}@") if user else server.url
     config = GroupConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)

@@ -33,9 +33,7 @@ class Pair:
 
 
 @pytest.fixture(scope="module", params=["embedded", "etcd", "redis", "zookeeper"])
-def pair(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Pair]:
+def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     with fleet(tmp_path_factory.mktemp("fleet"), request.param) as made:
         for desk in made.desks.values():
             desk.patient = True

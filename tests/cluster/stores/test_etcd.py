@@ -31,9 +31,7 @@ def ask(server: Server, path: str, **body: Any) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def journal_at(
-    server: Etcd, user: str = "", also: str = "", **more: Any
-) -> AsyncIterator[Journal]:
+async def journal_at(server: Etcd, user: str = "", also: str = "", **more: Any) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = f"etcd://{user}{server.address}{also}"
     journal = create_journal(GroupConfig(listen="127.0.0.1:1", store=url, **more))
@@ -160,9 +158,7 @@ async def test_rejection_by_one_server_does_not_hide_an_unknown_outcome(last_wor
                     said = b'{"code": 8, "message": "database space exceeded"}'
                     if writes == 1:
                         said = b'{"code": 1, "message": "%b"}' % last_words.encode()
-                writer.write(
-                    b"HTTP/1.1 %b\r\nContent-Length: %d\r\n\r\n%b" % (status, len(said), said)
-                )
+                writer.write(b"HTTP/1.1 %b\r\nContent-Length: %d\r\n\r\n%b" % (status, len(said), said))
         writer.close()
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:

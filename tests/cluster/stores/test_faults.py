@@ -154,9 +154,6 @@ def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
         group.server.start()
         group.start("b")  # It finds the store empty.
         group.start("a", wait=False)
-        until(
-            lambda: "the external store holds cluster" in detail(group["a"]),
-            "the mismatch is reported",
-        )
+        until(lambda: "the external store holds cluster" in detail(group["a"]), "the mismatch is reported")
         assert weight(group["a"]) == 1
         assert len(group["b"].instance.store.registry.members) == 1

@@ -20,9 +20,7 @@ NUMBERS = count(1)
 
 
 @pytest.fixture(scope="module", params=["etcd", "redis", "zookeeper"])
-def server(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Server]:
+def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     server = SERVERS[request.param](tmp_path_factory.mktemp("store"))
     with server.running():
         yield server

@@ -22,9 +22,7 @@ def write(desk: Desk, weight: int) -> Any:
     return desk.ask("PATCH", FIRST, {"weight": weight})
 
 
-def test_cluster_migrates_to_a_store_and_back(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_cluster_migrates_to_a_store_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "lb.cluster")
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded") as group:
@@ -38,9 +36,7 @@ def test_cluster_migrates_to_a_store_and_back(
             assert last.plain["revision"] > revision
             moved = desks[1].ask("POST", "/v1/store/migrate", {"to": place})
             assert moved.status == 200
-            until(
-                lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more"
-            )
+            until(lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more")
             for desk in desks:
                 desk.use_store(None if place == "members" else place)
             for desk in desks:
@@ -176,9 +172,7 @@ def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
         ("redis://lb@10.0.0.9:2379", "", ""),
     ],
 )
-def test_configured_password_is_sent_only_to_the_configured_store(
-    url: str, given: str, sent: str
-) -> None:
+def test_configured_password_is_sent_only_to_the_configured_store(url: str, given: str, sent: str) -> None:
     store = "etcd://lb@10.0.0.9,10.0.0.10"
     config = GroupConfig(listen="127.0.0.1:1", store=store, store_password="ours")
     assert destination_config(config, url, given).store_password == sent

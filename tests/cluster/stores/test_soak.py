@@ -89,9 +89,7 @@ def strike(server: Server, rng: random.Random) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(SECONDS * 4 + 600)
 @pytest.mark.parametrize("kind", SERVERS)
-def test_no_acknowledged_write_is_lost(
-    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_acknowledged_write_is_lost(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 500)
     monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 4.5)
     monkeypatch.setattr(journal_replica, "DIRECT_APPEND_S", 0.5)

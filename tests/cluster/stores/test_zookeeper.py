@@ -69,9 +69,7 @@ async def test_long_wait_for_an_entry_leaves_one_watch(
             assert len(await reading) == 2
 
 
-async def test_long_server_outage_blocks_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_long_server_outage_blocks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = ZooKeeper(tmp_path)
     with server.running():
         async with journals(server) as [journal]:
@@ -107,9 +105,7 @@ async def test_client_reconnects_after_name_lookups_fail(
             await journal.append("one", b"1")
 
 
-async def test_close_does_not_wait_for_an_unresponsive_server(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_close_does_not_wait_for_an_unresponsive_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zookeeper, "CALL_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         place = parse_store_url(f"zookeeper://127.0.0.1:{mute.getsockname()[1]}")

@@ -136,9 +136,7 @@ class Instance:
     def connect_to(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
         """Connect to other instances; `by` overrides addresses by name."""
         by = by or {}
-        self.peers.set_members(
-            {each.id: (each.name, by.get(each.name, each.address)) for each in others}
-        )
+        self.peers.set_members({each.id: (each.name, by.get(each.name, each.address)) for each in others})
 
     def reaches(self, *others: Instance) -> bool:
         return set(self.peers.connected) >= {each.id for each in others}
@@ -170,10 +168,7 @@ def open_sockets() -> set[str]:
 
 def make_instances(count: int, security: Callable[[], PeerCredentials]) -> list[Instance]:
     """Return instances of one cluster, named a, b, c, ... with IDs 1, 2, 3, ..."""
-    return [
-        Instance(claim_of(name, number), security())
-        for number, name in enumerate("abcdefg"[:count], 1)
-    ]
+    return [Instance(claim_of(name, number), security()) for number, name in enumerate("abcdefg"[:count], 1)]
 
 
 def with_secret() -> PeerCredentials:
@@ -206,9 +201,7 @@ class RawClient:
         await asyncio.get_running_loop().sock_connect(sock, (host, int(port)))
         return cls(sock)
 
-    async def start_tls(
-        self, context: ssl.SSLContext | None = None, *, answers: bool = False
-    ) -> Self:
+    async def start_tls(self, context: ssl.SSLContext | None = None, *, answers: bool = False) -> Self:
         """Start TLS with any peer. Raises ssl.SSLError if the peer does not use TLS."""
         made = context or unverified_context()
         self.tls = made.wrap_bio(self._in, self._out, server_side=answers)
@@ -383,9 +376,7 @@ class TcpProxy:
                 back.cancel()
                 await asyncio.gather(there, back, return_exceptions=True)
 
-    async def _pump(
-        self, source: socket.socket, sink: socket.socket, there: bool, log: bytearray
-    ) -> None:
+    async def _pump(self, source: socket.socket, sink: socket.socket, there: bool, log: bytearray) -> None:
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(source, 1 << 16):
             await self._flowing[there].wait()

@@ -39,9 +39,7 @@ async def test_copy_of_a_running_member_is_rejected_everywhere(
         assert copy.peers.refusals[2].code == "second"
         assert "is a copy: empty the copied directory" in caplog.text
         assert "is a copy: empty the copied directory" in copy.peers.refusals[2].hint
-        assert (
-            "rejected a second process that claims to be a" in b.peers.duplicates.describe_recent()
-        )
+        assert "rejected a second process that claims to be a" in b.peers.duplicates.describe_recent()
         assert a.peers.duplicates.describe_recent() == ""
         assert not copy.peers.send(2, message(1, 2))
         assert a.peers.send(2, message(1, 2, 7))

@@ -67,9 +67,7 @@ def set_without(all_of: list[Instance], one: Instance) -> list[Instance]:
 
 
 @SECURITIES
-async def test_large_messages_and_bursts_are_delivered(
-    security: Callable[[], PeerCredentials],
-) -> None:
+async def test_large_messages_and_bursts_are_delivered(security: Callable[[], PeerCredentials]) -> None:
     a, b = make_instances(2, security)
     async with instances(a, b):
         a.connect_to(b)
@@ -148,9 +146,7 @@ async def test_bug_in_dialling_is_logged_and_dialling_continues(
         with monkeypatch.context() as patched:
             patched.setattr(a.peers, "_resolve", None)
             a.connect_to(b)
-            await until(
-                lambda: "connecting to cluster member b failed; this is a bug" in caplog.text
-            )
+            await until(lambda: "connecting to cluster member b failed; this is a bug" in caplog.text)
         await until(lambda: a.reaches(b))
 
 
@@ -266,9 +262,7 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
                 await a.peers.call(2, method, {}, PATIENCE)
             assert refused.value.code == code
         assert a.reaches(b)
-    assert [record.exc_info is not None for record in caplog.records if "bug" in record.msg] == [
-        True
-    ]
+    assert [record.exc_info is not None for record in caplog.records if "bug" in record.msg] == [True]
 
 
 async def test_oversized_response_is_rejected() -> None:
@@ -401,11 +395,7 @@ async def test_log_throttle_expires(
 
 
 def warned(caplog: pytest.LogCaptureFixture, text: str) -> int:
-    return sum(
-        text in record.getMessage()
-        for record in caplog.records
-        if record.levelno >= logging.WARNING
-    )
+    return sum(text in record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING)
 
 
 async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
@@ -477,8 +467,7 @@ async def test_close_during_activity_leaks_nothing() -> None:
         a.connect_to(b, c, by={"c": wire.address})
         await until(lambda: a.reaches(b) and wire.dialled)
         calls: list[Any] = [
-            asyncio.ensure_future(a.peers.call(to, "slow", {}, 60.0))
-            for to in (2, b.address, wire.address)
+            asyncio.ensure_future(a.peers.call(to, "slow", {}, 60.0)) for to in (2, b.address, wire.address)
         ]
         await until(lambda: b.peers._running == 2)
         for each in range(100):
@@ -494,9 +483,7 @@ def test_call_refused_is_for_methods_and_peer_refused_for_callers() -> None:
     assert issubclass(PeerRefused, CallRefused)
 
 
-async def test_a_member_is_down_if_none_of_its_addresses_listens(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_member_is_down_if_none_of_its_addresses_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     async def resolve(_: PeerTransport, address: str) -> list[tuple[str, int]]:
         port = int(address.rpartition(":")[2])
         return [("127.0.0.2", port), ("127.0.0.1", port)]

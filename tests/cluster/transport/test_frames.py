@@ -68,13 +68,7 @@ def test_frames_round_trip(said: Frames, sizes: list[int]) -> None:
 
 @pytest.mark.parametrize(
     ("length", "fits"),
-    [
-        (0, False),
-        (1, True),
-        (BODY_BYTES_MAX + 1, True),
-        (BODY_BYTES_MAX + 2, False),
-        (0xFFFFFFFF, False),
-    ],
+    [(0, False), (1, True), (BODY_BYTES_MAX + 1, True), (BODY_BYTES_MAX + 2, False), (0xFFFFFFFF, False)],
 )
 def test_length_is_validated_before_the_payload_arrives(length: int, fits: bool) -> None:
     """The four length bytes are enough, even if they are split."""

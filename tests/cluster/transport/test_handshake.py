@@ -38,9 +38,7 @@ def side(
 
 
 def shake(dialer: ClientHandshake, answerer: ServerHandshake) -> None:
-    proof = dialer.handle_welcome(
-        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
-    )
+    proof = dialer.handle_welcome(answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN)))
     dialer.verify_proof(answerer.verify_proof(proof))
 
 
@@ -109,9 +107,7 @@ def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
         ([OTHER, NEW], [NEW], "wrong-secret"),  # A dialer uses only its first secret.
     ],
 )
-def test_handshake_works_during_secret_rotation(
-    dials: list[bytes], answers: list[bytes], code: str
-) -> None:
+def test_handshake_works_during_secret_rotation(dials: list[bytes], answers: list[bytes], code: str) -> None:
     dialer, answerer = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *answers), SHOWN)
 
     if code:
@@ -151,9 +147,7 @@ def test_messages_cannot_be_reflected() -> None:
 
     dialer = ClientHandshake(side(A, NEW))
     proof = dialer.handle_welcome(
-        ServerHandshake(side(B, NEW), SHOWN).handle_hello(
-            dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
-        )
+        ServerHandshake(side(B, NEW), SHOWN).handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
     )
     assert code_of(lambda: dialer.verify_proof(proof)) == "wrong-secret"
 
@@ -244,9 +238,7 @@ def test_out_of_range_claims_are_rejected(claim: PeerIdentity) -> None:
 
     assert (
         code_of(
-            lambda: answerer.handle_hello(
-                ClientHandshake(drawn).build_hello(ConnectionPurpose.LINK, SHOWN)
-            )
+            lambda: answerer.handle_hello(ClientHandshake(drawn).build_hello(ConnectionPurpose.LINK, SHOWN))
         )
         == "garbage"
     )

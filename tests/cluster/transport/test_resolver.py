@@ -95,9 +95,7 @@ async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
     await places.close()
 
 
-async def test_lookup_outlives_its_caller_and_expires_soon(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_lookup_outlives_its_caller_and_expires_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     places, names = PeerResolver(), Names(0.1)
     places._loop = cast(asyncio.AbstractEventLoop, names)
     with pytest.raises(TimeoutError):

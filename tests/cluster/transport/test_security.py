@@ -113,9 +113,7 @@ async def test_mismatched_certificate_is_rejected(
         assert (
             sum("TLS handshake with 127.0.0.1 failed: " in text for text in said(caplog)) == 2
         )  # One on each.
-        assert any(
-            "TLS handshake with 127.0.0.1:" in text and "issuer" in text for text in said(caplog)
-        )
+        assert any("TLS handshake with 127.0.0.1:" in text and "issuer" in text for text in said(caplog))
 
 
 def said(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -261,9 +259,7 @@ async def test_secrets_change_while_members_are_connected() -> None:
 
 def links(instance: Instance) -> set[PeerConnection]:
     found = instance.peers._connections
-    return {
-        each for each in found if not each.is_closed() and each.purpose is ConnectionPurpose.LINK
-    }
+    return {each for each in found if not each.is_closed() and each.purpose is ConnectionPurpose.LINK}
 
 
 def only_new(instance: Instance) -> bool:
@@ -274,9 +270,7 @@ def only_new(instance: Instance) -> bool:
 @pytest.mark.parametrize(
     "other", [PeerCredentials.none, lambda: PeerCredentials.secret((b"one", b"two", b"three"))]
 )
-def test_incompatible_or_empty_security_settings_are_rejected(
-    other: Callable[[], PeerCredentials],
-) -> None:
+def test_incompatible_or_empty_security_settings_are_rejected(other: Callable[[], PeerCredentials]) -> None:
     security = with_secret()
     with pytest.raises(OperatorError):
         security.update_from(other())

@@ -130,9 +130,7 @@ async def test_silent_or_partial_handshake_times_out(
     assert len(warnings_in(caplog)) == 1
 
 
-async def test_byte_by_byte_handshake_gets_no_extra_time(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_byte_by_byte_handshake_gets_no_extra_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 2.0)
     (a,) = make_instances(1, with_secret)
     async with instances(a):
@@ -214,9 +212,7 @@ async def test_wrong_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> Non
 
 
 @pytest.mark.parametrize("theirs", [PeerCredentials.none, lambda: PeerCredentials.secret((b"x",))])
-async def test_mismatched_security_modes_are_rejected(
-    theirs: Callable[[], PeerCredentials],
-) -> None:
+async def test_mismatched_security_modes_are_rejected(theirs: Callable[[], PeerCredentials]) -> None:
     (a,) = make_instances(1, with_secret)
     b = Instance(claim_of("b", 2), theirs())
     async with instances(a, b):
@@ -244,9 +240,7 @@ async def test_recorded_handshake_cannot_be_replayed() -> None:
         assert not b.peers.connected
 
 
-async def test_man_in_the_middle_is_detected_by_its_certificate(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_man_in_the_middle_is_detected_by_its_certificate(caplog: pytest.LogCaptureFixture) -> None:
     """It can read the greetings and forward the proofs, but neither side accepts them."""
     a, b = make_instances(2, with_secret)
     async with instances(a, b), MitmProxy(b.address) as middle:
@@ -388,9 +382,7 @@ async def test_frames_tampered_with_in_transit_are_rejected(
     assert len(warnings_in(caplog)) == 1
 
 
-async def test_frames_from_another_connection_are_rejected(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_frames_from_another_connection_are_rejected(caplog: pytest.LogCaptureFixture) -> None:
     (a,) = make_instances(1, with_secret)
     async with instances(a):
         b = await (await Member.to(a.address)).prepare(claim_of("b", 2))
@@ -429,9 +421,7 @@ async def test_member_that_violates_the_protocol_is_disconnected(
     async with instances(a):
         for _ in range(2):
             member = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-            await member.handshake(
-                ConnectionPurpose.CALLS if frames[0][0] == 99 else ConnectionPurpose.LINK
-            )
+            await member.handshake(ConnectionPurpose.CALLS if frames[0][0] == 99 else ConnectionPurpose.LINK)
             for kind, body in frames:
                 await member.write_bytes(encode_frame(kind, body))
             await member.wait_closed()
@@ -521,9 +511,7 @@ async def test_a_message_that_the_replica_cannot_read_ends_the_connection() -> N
         assert len(a.heard) == 1
 
 
-async def test_wrong_cluster_and_mismatched_ids_are_rejected(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_wrong_cluster_and_mismatched_ids_are_rejected(caplog: pytest.LogCaptureFixture) -> None:
     (a,) = make_instances(1, with_secret)
     b = Instance(claim_of("b", 2, "beef" * 8), with_secret())
     c = Instance(claim_of("c", 4), with_secret())

@@ -23,9 +23,7 @@ ASKED: Any = [{"role": "user", "content": "Well?"}]
 def main(url: str) -> None:
     """Make each client's typical calls, with and without streaming."""
     mine = openai.OpenAI(base_url=f"{url}/v1", api_key="k", max_retries=0)
-    azures = openai.AzureOpenAI(
-        azure_endpoint=url, api_key="k", api_version="2024-10-21", max_retries=0
-    )
+    azures = openai.AzureOpenAI(azure_endpoint=url, api_key="k", api_version="2024-10-21", max_retries=0)
     claude = anthropic.Anthropic(base_url=url, api_key="k", max_retries=0)
     llama = ollama.Client(url)
 
@@ -55,9 +53,7 @@ def main(url: str) -> None:
     questions: dict[str, Callable[[], str]] = {
         "openai chat": lambda: chat(mine),
         "openai chat, in parts": lambda: chat_in_parts(mine),
-        "openai responses": lambda: str(
-            mine.responses.create(model="m", input="Well?").output_text
-        ),
+        "openai responses": lambda: str(mine.responses.create(model="m", input="Well?").output_text),
         "openai responses, in parts": respond_in_parts,
         "openai for Azure": lambda: chat(azures),
         "openai for Azure, in parts": lambda: chat_in_parts(azures),
