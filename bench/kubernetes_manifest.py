@@ -31,6 +31,8 @@ from typing import Any
 import aiohttp
 from kubernetes import PATIENCE, ROOT, Cluster, ip
 
+from lb.support.json_types import JsonDict
+
 sys.path.insert(0, str(ROOT / "tests"))
 
 from dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]
@@ -65,14 +67,13 @@ cd /
 exec setpriv --reuid 900 --regid 900 --groups 900 env -i "$@"
 """
 
-Plain = dict[str, Any]
 addresses = itertools.count(11)
 
 
 class Container:
     """One pod's process, probed and terminated as a kubelet would."""
 
-    def __init__(self, cluster: Cluster, directory: Path, pod: Plain) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, pod: JsonDict) -> None:
         self._cluster, self._pod = cluster, pod
         self.name: str = pod["metadata"]["name"]
         self.uid: str = pod["metadata"]["uid"]
@@ -220,7 +221,7 @@ class Container:
         """Run the manifest's probes at their configured intervals."""
         ports = {each["name"]: each["containerPort"] for each in self._spec["ports"]}
 
-        async def good(probe: Plain) -> bool:
+        async def good(probe: JsonDict) -> bool:
             at = probe["httpGet"]
             url = f"http://{self.address}:{ports[at['port']]}{at['path']}"
             timeout = aiohttp.ClientTimeout(probe["timeoutSeconds"])
@@ -318,7 +319,7 @@ class Kubelet:
                 each.signal(signal.SIGKILL)
 
 
-async def slices_of(cluster: Cluster, service: str) -> list[Plain]:
+async def slices_of(cluster: Cluster, service: str) -> list[JsonDict]:
     """Return a Service's EndpointSlices."""
     said = await cluster.ask("GET", SLICES, labelSelector=f"kubernetes.io/service-name={service}")
     return list(said["items"])

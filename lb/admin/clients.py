@@ -7,7 +7,7 @@ from contextlib import suppress
 from heapq import nlargest
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -19,13 +19,12 @@ from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
 from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
+from lb.support.json_types import JsonDict
 
 PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
 DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
 V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
-
-Plain = dict[str, Any]
 
 
 class ClientHandlers:
@@ -38,14 +37,14 @@ class ClientHandlers:
     async def list(self, request: web.Request) -> web.Response:
         """List the busiest clients across all instances, and the blocked clients."""
         responses = await query_members(self._instance, "clients", {}, PEER_TIMEOUT_S)
-        rows: dict[str, Plain] = {}
+        rows: dict[str, JsonDict] = {}
         for response in (await self.on_peer_query(None, {}), *responses.values()):
             for each in response.get("clients", ()):
                 row = rows.setdefault(each["client"], _empty_row(each["client"]))
                 row["requests_per_s"] += each["requests_per_s"]
                 row["failures_per_s"] += each["failures_per_s"]
                 row["connections"] += each["connections"]
-        shown: dict[str, Plain] = {}
+        shown: dict[str, JsonDict] = {}
         for what in ("requests_per_s", "connections"):
             top = nlargest(ROWS_MAX, rows.values(), key=itemgetter(what))
             shown |= {row["client"]: row for row in top}
@@ -64,7 +63,7 @@ class ClientHandlers:
         unreachable = sorted(name for name, response in responses.items() if "clients" not in response)
         return respond({"clients": list(shown.values()), "unreachable": unreachable})
 
-    async def on_peer_query(self, _: object, __: Plain) -> Plain:
+    async def on_peer_query(self, _: object, __: JsonDict) -> JsonDict:
         """Peer call: return this instance's busiest clients."""
         return {"clients": await self._instance.query_workers("clients")}
 
@@ -134,5 +133,5 @@ def _format_network(network: IPv4Network | IPv6Network) -> str:
     return str(network).removesuffix("/32") if network.version == 4 else str(network)
 
 
-def _empty_row(client: str) -> Plain:
+def _empty_row(client: str) -> JsonDict:
     return {"client": client, "requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0, "blocked": None}

@@ -30,14 +30,13 @@ from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
 from lb.registry.restore import restorable_parts
 from lb.renames import public_name
+from lb.support.json_types import JsonDict
 
 RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_TIMEOUT_S: Final = 60.0
 ACTION_TIMEOUT_S: Final = 20.0
 LOST_MAX: Final = 16
 HALTED: Final = ("removed", "damaged", "stopped-apply")  # The internal names of these states.
-
-Plain = dict[str, Any]
 
 
 class ClusterHandlers:
@@ -178,7 +177,7 @@ class ClusterHandlers:
                 await run_in_thread(partial(check_anonymous_rollout, rollout.config))
         return await self._writes.restore(request, content)
 
-    async def _run_action(self, work: Awaitable[Plain]) -> web.Response:
+    async def _run_action(self, work: Awaitable[JsonDict]) -> web.Response:
         try:
             async with asyncio.timeout(ACTION_TIMEOUT_S):
                 return respond(await work)
@@ -205,7 +204,7 @@ def check_anonymous_rollout(text: str) -> None:
         raise token_required_error(f"this rollout could disclose the daemon's secrets ({setting})")
 
 
-def cluster_status_dict(status: ClusterStatus) -> Plain:
+def cluster_status_dict(status: ClusterStatus) -> JsonDict:
     """Return the cluster status in the admin API's JSON format."""
     return {
         "id": status.id,
@@ -228,7 +227,7 @@ def cluster_status_dict(status: ClusterStatus) -> Plain:
     }
 
 
-def check_ok_to_stop(status: ClusterStatus, own: str) -> Plain:
+def check_ok_to_stop(status: ClusterStatus, own: str) -> JsonDict:
     """Report whether the live voters would still form a quorum without the member `own`."""
     voters = [each for each in status.members if each.role == "voter"]
     needed = len(voters) // 2 + 1

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from lb.balance.outlier import Ejected
-from lb.cluster.operations import ClusterOperations, Plain
+from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import RegistryStore
 from lb.config.schema import Config
 from lb.health.overrides import Forced
@@ -22,6 +22,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.endpoints import DeniedEndpoints, Resolved
 from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
 from lb.support.gc_control import gc_young_only
+from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 T = TypeVar("T")
@@ -89,7 +90,7 @@ class RolloutApi(Protocol):
         """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
         ...
 
-    async def member_states(self, seconds: float = 0.0) -> dict[str, Plain]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, JsonDict]:
         """
         Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
         """
@@ -125,7 +126,7 @@ class ControllerApi(Protocol):
         """
         ...
 
-    async def query_workers(self, question: str, **fields: Any) -> list[Plain]:
+    async def query_workers(self, question: str, **fields: Any) -> list[JsonDict]:
         """
         Send a query to all workers and return their combined results.
 
@@ -141,7 +142,7 @@ class ControllerApi(Protocol):
 
     def status(self) -> InstanceStatus: ...
 
-    def changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
+    def changes(self, since: float, rows: int, kind: str = "") -> list[JsonDict]:
         """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
         ...
 

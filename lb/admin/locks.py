@@ -48,14 +48,13 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.locks import is_reserved_lock
+from lb.support.json_types import JsonDict
 
 DEFAULT_TTL_S = 30.0
 FRESH_FRACTION = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
 WAITERS_MAX = 512  # Maximum number of requests waiting for locks on this instance.
 CLAIM_RETRY_S = 0.1  # Seconds between renewal attempts while there is no leader.
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
-
-Plain = dict[str, Any]
 
 
 class LockHandlers:
@@ -311,17 +310,17 @@ def boot_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def lock_dict(name: str, lock: Lock) -> Plain:
+def lock_dict(name: str, lock: Lock) -> JsonDict:
     """Return a lock in the admin API's JSON format."""
     return {"name": name, **holder_dict(lock), "waiting": [_requester_dict(each) for each in lock.waiting]}
 
 
-def holder_dict(lock: Lock) -> Plain:
+def holder_dict(lock: Lock) -> JsonDict:
     """Return a lock's holder in the admin API's JSON format."""
     return {**_requester_dict(lock.holder), "token": lock.token, "since": lock.at}
 
 
-def _requester_dict(requester: LockRequest) -> Plain:
+def _requester_dict(requester: LockRequest) -> JsonDict:
     return {"owner": requester.owner, "ttl": requester.ttl, "by": to_full_dict(requester.by)}
 
 

@@ -20,6 +20,7 @@ from lb.admin.peer_fields import from_peer_fields
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import upstream_entry, upstream_names
 from lb.config.schema import Config
+from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 VIEW_TIMEOUT_S: Final = 2.0
@@ -32,8 +33,7 @@ PER_INSTANCE: Final[Mapping[str, Any]] = {
 }
 HASH_LENGTH: Final = 12
 
-Plain = dict[str, Any]
-Method = Callable[[object, Plain], Awaitable[Plain]]
+Method = Callable[[object, JsonDict], Awaitable[JsonDict]]
 
 
 class MemberApi:
@@ -53,7 +53,7 @@ class MemberApi:
             "cut": self.abort_requests,
         }
 
-    async def wait_routed(self, _: object, params: Plain) -> Plain:
+    async def wait_routed(self, _: object, params: JsonDict) -> JsonDict:
         """Report whether all workers have applied `revision`, waiting up to `seconds`."""
         match params:
             case {"revision": int(revision), "seconds": int() | float() as seconds}:
@@ -65,11 +65,11 @@ class MemberApi:
                     "a request to wait for a change must specify a revision and a timeout in seconds",
                 )
 
-    async def get_view(self, _: object, params: Plain) -> Plain:
+    async def get_view(self, _: object, params: JsonDict) -> JsonDict:
         """Report this instance's view of an upstream's backends."""
         return await local_view(self._instance, params)
 
-    async def abort_requests(self, _: object, params: Plain) -> Plain:
+    async def abort_requests(self, _: object, params: JsonDict) -> JsonDict:
         """Abort in-flight requests to a removed backend, after the workers apply the removal."""
         match params:
             case {"upstream": str(upstream), "key": str(key), "revision": int(revision)}:
@@ -83,11 +83,11 @@ class MemberApi:
                     "upstream, a backend key and a revision",
                 )
 
-    async def get_status(self, _: object, __: Plain) -> Plain:
+    async def get_status(self, _: object, __: JsonDict) -> JsonDict:
         """Serve `local_status` to a peer."""
         return self.local_status()
 
-    def local_status(self) -> Plain:
+    def local_status(self) -> JsonDict:
         """Return this instance's version, uptime, config hash and configured upstreams."""
         status = self._instance.status()
         return {
@@ -98,7 +98,7 @@ class MemberApi:
         }
 
 
-async def local_view(instance: ControllerApi, params: Plain) -> Plain:
+async def local_view(instance: ControllerApi, params: JsonDict) -> JsonDict:
     """Return backend health and in-flight counts for an upstream, or for all if its name is ""."""
     name = params.get("upstream")
     if not isinstance(name, str):
@@ -108,7 +108,7 @@ async def local_view(instance: ControllerApi, params: Plain) -> Plain:
     known = upstream_names(instance)
     revision = instance.routed_revision()
 
-    def build(reading: MetricsSnapshot) -> Plain:
+    def build(reading: MetricsSnapshot) -> JsonDict:
         active = reading.sum_by("lb_backend_requests_in_flight", "upstream", "backend")
         if not name:
             shown = {each: _upstream_view(instance, each, active) for each in known}
@@ -132,7 +132,9 @@ def config_hash(config: Config, directory: str = "") -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:HASH_LENGTH]
 
 
-def _upstream_view(instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]) -> Plain:
+def _upstream_view(
+    instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]
+) -> JsonDict:
     return {
         key: {
             **_health_dict(backend_status(instance, upstream, backend)),
@@ -142,21 +144,21 @@ def _upstream_view(instance: ControllerApi, upstream: str, active: Mapping[tuple
     }
 
 
-def _health_dict(status: BackendStatus) -> Plain:
+def _health_dict(status: BackendStatus) -> JsonDict:
     return {"health": status.health, "usable": status.usable, "reason": status.reason}
 
 
 # Calling other members
 
 
-async def cluster_view(instance: ControllerApi, upstream: str) -> dict[str, Plain]:
+async def cluster_view(instance: ControllerApi, upstream: str) -> dict[str, JsonDict]:
     """Return every member's view, including ours. An unresponsive member has an error entry."""
     params = {"upstream": upstream}
     responses = await query_members(instance, "view", params, VIEW_TIMEOUT_S)
     return {instance.name: await local_view(instance, params), **responses}
 
 
-async def wait_all_members(instance: ControllerApi, revision: int) -> Plain:
+async def wait_all_members(instance: ControllerApi, revision: int) -> JsonDict:
     """
     Wait until every live member's workers have applied `revision`.
 
@@ -177,7 +179,7 @@ async def wait_all_members(instance: ControllerApi, revision: int) -> Plain:
 
 async def abort_on_all_members(instance: ControllerApi, upstream: str, key: str) -> None:
     """Make all live members abort in-flight requests to a backend that was just removed."""
-    params: Plain = {"upstream": upstream, "key": key, "revision": instance.store.registry.revision}
+    params: JsonDict = {"upstream": upstream, "key": key, "revision": instance.store.registry.revision}
     instance.abort_requests(upstream, key)
     await query_members(instance, "cut", params, ABORT_WAIT_S + VIEW_TIMEOUT_S)
 
@@ -197,8 +199,8 @@ async def members_using_upstream(instance: ControllerApi, upstream: str, *, forc
 
 
 async def query_members(
-    instance: ControllerApi, method: str, params: Plain, seconds: float
-) -> dict[str, Plain]:
+    instance: ControllerApi, method: str, params: JsonDict, seconds: float
+) -> dict[str, JsonDict]:
     """Call all other members. Return each one's result by name, or `{"error": ...}` for it."""
     own = instance.name
     results = await instance.cluster.call_all_members(method, params, seconds)

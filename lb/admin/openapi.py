@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from lb import __version__
 from lb.admin.operations import FILES, PURGE, Operation, Permission
 from lb.admin.schemas import COUNT, DURATION, NAME, SCHEMAS, schema_ref
 from lb.admin.sessions import COOKIE, KEY_HEADER
+from lb.support.json_types import JsonDict
 
-Json = dict[str, Any]
 
-
-def build_openapi(operations: Iterable[Operation]) -> Json:
+def build_openapi(operations: Iterable[Operation]) -> JsonDict:
     """Return the OpenAPI 3.1 document."""
-    paths: Json = {}
+    paths: JsonDict = {}
     for op in operations:
         if op.path != FILES and op.method != PURGE:  # OpenAPI 3.1 cannot describe PURGE.
             paths.setdefault(op.path, {})[op.method.lower()] = _operation_object(op)
@@ -33,10 +31,10 @@ def build_openapi(operations: Iterable[Operation]) -> Json:
     }
 
 
-def _operation_object(op: Operation) -> Json:
+def _operation_object(op: Operation) -> JsonDict:
     name = op.path.strip("/").replace("/v1", "").replace("v1/", "")
     slug = name.replace("{", "").replace("}", "").replace("/", "_").replace(".", "_")
-    operation: Json = {
+    operation: JsonDict = {
         "operationId": f"{op.method.lower()}_{slug or 'dashboard'}",
         "summary": op.summary,
         "parameters": [
@@ -58,7 +56,7 @@ def _operation_object(op: Operation) -> Json:
     return operation
 
 
-def _response_object(schema: str, media: str) -> Json:
+def _response_object(schema: str, media: str) -> JsonDict:
     content = {media: {"schema": schema_ref(schema) if schema else {"type": "string"}}}
     return {"description": "Error" if schema == "Problem" else "Success", "content": content}
 
@@ -72,7 +70,7 @@ PATH_PARAMETERS = {
 }
 
 
-def _path_param(name: str) -> Json:
+def _path_param(name: str) -> JsonDict:
     return {
         "name": name,
         "in": "path",
@@ -82,17 +80,17 @@ def _path_param(name: str) -> Json:
     }
 
 
-def _query_param(name: str, description: str, schema: Json | None = None) -> Json:
+def _query_param(name: str, description: str, schema: JsonDict | None = None) -> JsonDict:
     schema = schema or {"type": "boolean"}
     return {"name": name, "in": "query", "description": description, "schema": schema}
 
 
-def _header_param(name: str, description: str) -> Json:
+def _header_param(name: str, description: str) -> JsonDict:
     schema = {"type": "string"}
     return {"name": name, "in": "header", "description": description, "schema": schema}
 
 
-PARAMETERS: dict[str, Json] = {
+PARAMETERS: dict[str, JsonDict] = {
     "force": _query_param("force", "Apply the change even if it leaves too few active backends."),
     "force_member": _query_param(
         "force", "Remove the member even if the remaining voters would have no quorum."
@@ -153,7 +151,7 @@ PARAMETERS: dict[str, Json] = {
         "A unique key that makes retries safe: a write with the same key is applied only once.",
     ),
 }
-SECURITY_SCHEMES: Json = {
+SECURITY_SCHEMES: JsonDict = {
     "token": {"type": "http", "scheme": "bearer", "description": "Required if `admin.tokens` is set."},
     "session": {"type": "apiKey", "in": "cookie", "name": COOKIE},
     "session_key": {"type": "apiKey", "in": "header", "name": KEY_HEADER},

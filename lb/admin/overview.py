@@ -43,6 +43,7 @@ from lb.admin.traffic import (
 )
 from lb.cluster.status import ClusterStatus
 from lb.registry import BackendEntry, UpstreamEntry
+from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 FRESH_S: Final = 0.9  # Clients poll once per second.
@@ -55,7 +56,6 @@ DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
 VIEW_TIMEOUT_S: Final = 2.0
 
-Plain = dict[str, Any]
 
 Builder = Callable[[ClusterStatus, MetricsSnapshot], Any]  # Builds a response; runs in a thread.
 
@@ -135,9 +135,9 @@ class OverviewHandlers:
             )
         )
 
-    async def summary(self, _: object = None, __: object = None) -> Plain:
+    async def summary(self, _: object = None, __: object = None) -> JsonDict:
         """Peer call: return a few key figures for this instance."""
-        summary: Plain = await self._get_cached(None, self._build_summary)
+        summary: JsonDict = await self._get_cached(None, self._build_summary)
         return summary
 
     async def _member_summaries(self) -> Views:
@@ -189,7 +189,7 @@ class OverviewHandlers:
         }
         return orjson.dumps(data).decode()
 
-    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> Plain:
+    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> JsonDict:
         instance, span = self._instance, self._rate_interval(reading)
         status = instance.status()
         backends = 0
@@ -213,7 +213,7 @@ class OverviewHandlers:
             **self._latency(reading),
         }
 
-    def _latency(self, reading: MetricsSnapshot) -> Plain:
+    def _latency(self, reading: MetricsSnapshot) -> JsonDict:
         recent = self._recent.request_latency(reading)
         return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
 
@@ -270,7 +270,7 @@ class _BackendTable:
         for (name, code), rate in span.rates("lb_backend_requests_total", "upstream", "code").items():
             self._classes.setdefault(name, {})[code,] = rate
 
-    def upstream_row(self, name: str, entry: UpstreamEntry) -> Plain:
+    def upstream_row(self, name: str, entry: UpstreamEntry) -> JsonDict:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         state = {
@@ -307,7 +307,7 @@ class _BackendTable:
             ],
         }
 
-    def _backend_row(self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus) -> Plain:
+    def _backend_row(self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus) -> JsonDict:
         row_key = upstream, key
         latency = self._recent.backend_latency(self._reading, upstream, key)
         return {
@@ -345,7 +345,7 @@ def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[
     return failures
 
 
-def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Plain]:
+def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[JsonDict]:
     reading = span.now.reading
     codes = span.rates("lb_requests_total", "listener", "code")
     bytes_in = span.rates("lb_request_bytes_total", "listener")
@@ -367,7 +367,7 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Pl
         }
 
 
-def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Plain]:
+def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[JsonDict]:
     """Yield a row per route, and a row per upstream for traffic that matched no route."""
     codes: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
     for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-Plain = dict[str, Any]
+from lb.support.json_types import JsonDict
+
 Caller = TypeVar("Caller")
 
 _REASON: Final = {"reason": "why"}
@@ -35,13 +36,13 @@ FIELDS: Final[Mapping[str, Mapping[str, Mapping[str, str]]]] = {
 
 
 def with_peer_fields(
-    name: str, method: Callable[[Caller, Plain], Awaitable[Plain]]
-) -> Callable[[Caller, Plain], Awaitable[Plain]]:
+    name: str, method: Callable[[Caller, JsonDict], Awaitable[JsonDict]]
+) -> Callable[[Caller, JsonDict], Awaitable[JsonDict]]:
     """Wrap the peer method `name` so that its result uses the peer format's field names."""
     if name not in FIELDS:
         return method
 
-    async def translated(caller: Caller, params: Plain) -> Plain:
+    async def translated(caller: Caller, params: JsonDict) -> JsonDict:
         result = await method(caller, params)
         for location, names in FIELDS[name].items():
             result = _rename_keys(result, _split_path(location), names)
@@ -50,7 +51,7 @@ def with_peer_fields(
     return translated
 
 
-def from_peer_fields(name: str, result: Plain) -> Plain:
+def from_peer_fields(name: str, result: JsonDict) -> JsonDict:
     """Return another member's result of the peer method `name` with the public field names."""
     for location, names in FIELDS.get(name, {}).items():
         public = {peer: field for field, peer in names.items()}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -22,11 +22,10 @@ from lb.admin.problems import ApiProblem
 from lb.errors import AccordError
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.support.gc_control import gc_young_only
+from lb.support.json_types import JsonDict
 
 PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
-
-Plain = dict[str, Any]
 
 
 class RequestLookup:
@@ -61,7 +60,7 @@ class RequestLookup:
             "it remembers only failed ones",
         )
 
-    async def on_peer_query(self, _: object, params: Plain) -> Plain:
+    async def on_peer_query(self, _: object, params: JsonDict) -> JsonDict:
         """Peer call: return this instance's record of a request, or an empty dict."""
         match params:
             case {"id": str(id_)} if id_:
@@ -76,7 +75,7 @@ class RequestLookup:
         return await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
 
 
-def _add_explanation(record: Plain, snapshot: ConfigSnapshot) -> Plain:
+def _add_explanation(record: JsonDict, snapshot: ConfigSnapshot) -> JsonDict:
     """Add the routing reasons and each backend's eligibility to a request record."""
     with gc_young_only():
         decoded = decode_snapshot(snapshot)
@@ -88,7 +87,7 @@ def _add_explanation(record: Plain, snapshot: ConfigSnapshot) -> Plain:
         listener=record["listener"],
         client=record["client"],
     )
-    result: Plain = {"reason": "", "routes": [], "candidates": []}
+    result: JsonDict = {"reason": "", "routes": [], "candidates": []}
     try:
         explanation = explain_request(question, decoded)
     except AccordError:

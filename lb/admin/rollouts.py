@@ -24,11 +24,11 @@ from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import CHANGES_MAX
 from lb.admin.writes import request_actor
-from lb.cluster.operations import Plain
 from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
 from lb.renames import CONFIG_KEYS, public_name, rename_message
+from lb.support.json_types import JsonDict
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
 CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
@@ -134,7 +134,7 @@ class RolloutHandlers:
         rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
         return respond(await self._rollout_with_members(rollout, APPLY_TIMEOUT_S))
 
-    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> Plain:
+    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> JsonDict:
         members = await self._instance.rollouts.member_states(seconds)
         registry = self._instance.store.registry  # Read after the wait: it may have changed.
         data = rollout_dict(registry.rollout(rollout.id) or rollout)
@@ -151,10 +151,10 @@ class RolloutHandlers:
         return known[text]
 
 
-def rollout_dict(rollout: Rollout) -> Plain:
+def rollout_dict(rollout: Rollout) -> JsonDict:
     """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
     offered, since, ended = rollout.offered, rollout.since, rollout.ended
-    data: Plain = {
+    data: JsonDict = {
         "id": rollout.id,
         "name": rollout.name,
         "state": public_name(rollout.stage),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import get_args
 
 from lb.admin.problems import PROBLEM_KINDS
 from lb.cluster.status import ClusterState, Role
@@ -10,42 +10,41 @@ from lb.config import value_types
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import RolloutStage
 from lb.renames import public_name
+from lb.support.json_types import JsonDict
 
-Json = dict[str, Any]
 
-
-def schema_ref(name: str) -> Json:
+def schema_ref(name: str) -> JsonDict:
     """Return a `$ref` to the named schema."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-STRING: Json = {"type": "string"}
-NAME: Json = {"type": "string", "pattern": f"^{value_types.NAME.pattern}$"}
-DURATION: Json = value_types.Duration().schema()
-INTEGER: Json = {"type": "integer", "format": "int64"}  # Go and Java clients default to 32 bits.
-COUNT: Json = {**INTEGER, "minimum": 0}
-INTEGER_OR_NONE: Json = {**INTEGER, "type": ["integer", "null"]}
-BOOLEAN: Json = {"type": "boolean"}
-NUMBER_OR_NONE: Json = {"type": ["number", "null"]}
-STATE: Json = {"enum": [state.value for state in State]}
-HEALTH: Json = {"enum": [health.value for health in REPORTED_HEALTHS]}
-LABELS: Json = {"type": "object", "additionalProperties": {"type": ["string", "null"]}}
-STRINGS: Json = {"type": "array", "items": STRING}
+STRING: JsonDict = {"type": "string"}
+NAME: JsonDict = {"type": "string", "pattern": f"^{value_types.NAME.pattern}$"}
+DURATION: JsonDict = value_types.Duration().schema()
+INTEGER: JsonDict = {"type": "integer", "format": "int64"}  # Go and Java clients default to 32 bits.
+COUNT: JsonDict = {**INTEGER, "minimum": 0}
+INTEGER_OR_NONE: JsonDict = {**INTEGER, "type": ["integer", "null"]}
+BOOLEAN: JsonDict = {"type": "boolean"}
+NUMBER_OR_NONE: JsonDict = {"type": ["number", "null"]}
+STATE: JsonDict = {"enum": [state.value for state in State]}
+HEALTH: JsonDict = {"enum": [health.value for health in REPORTED_HEALTHS]}
+LABELS: JsonDict = {"type": "object", "additionalProperties": {"type": ["string", "null"]}}
+STRINGS: JsonDict = {"type": "array", "items": STRING}
 
 
-def _object_schema(**properties: Json) -> Json:
+def _object_schema(**properties: JsonDict) -> JsonDict:
     """Return an extensible object schema. Some generators need explicit `additionalProperties`."""
     return {"type": "object", "properties": properties, "additionalProperties": True}
 
 
-LATENCY: Json = _object_schema(p50=NUMBER_OR_NONE, p99=NUMBER_OR_NONE)
+LATENCY: JsonDict = _object_schema(p50=NUMBER_OR_NONE, p99=NUMBER_OR_NONE)
 
 
-def _array_of(name: str) -> Json:
+def _array_of(name: str) -> JsonDict:
     return {"type": "array", "items": schema_ref(name)}
 
 
-SCHEMAS: dict[str, Json] = {
+SCHEMAS: dict[str, JsonDict] = {
     "Object": {"type": "object"},
     "Problem": {
         **_object_schema(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from aiohttp import web
 
 from lb.admin.controller_api import ControllerApi
@@ -13,8 +11,7 @@ from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
 from lb.config.value_types import Percentage
 from lb.registry import SetSplit, to_full_dict
-
-Plain = dict[str, Any]
+from lb.support.json_types import JsonDict
 
 
 class SplitHandlers:
@@ -89,7 +86,7 @@ class SplitHandlers:
             )
         return name
 
-    def _split_dict(self, name: str) -> Plain:
+    def _split_dict(self, name: str) -> JsonDict:
         split = self._instance.store.registry.splits.get(name)
         route = self._instance.config.route.get(name)
         configured = route.upstream if route and isinstance(route.upstream, dict) else {}

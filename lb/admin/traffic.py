@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.middleware import wall_time
 from lb.admin.recent_stats import REQUEST, to_millis
+from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 POINT_INTERVAL_S: Final = 10.0
@@ -23,8 +24,6 @@ COLUMNS: Final = (
     *("connections", "bytes_in", "bytes_out", "queue"),
 )
 STATUS_CLASSES: Final = COLUMNS[1:5]
-
-Plain = dict[str, Any]
 
 
 class CounterSample(NamedTuple):
@@ -62,14 +61,14 @@ class SampleInterval(NamedTuple):
         """Return a counter's total rate per second."""
         return sum(self.rates(name).values())
 
-    def latency(self, **labels: str) -> Plain:
+    def latency(self, **labels: str) -> JsonDict:
         """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
         before = self.before.reading.histogram(REQUEST, **labels)
         durations = self.now.reading.histogram(REQUEST, **labels).minus(before)
         return {"p50_ms": to_millis(durations.quantile(0.5)), "p99_ms": to_millis(durations.quantile(0.99))}
 
 
-def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> Plain:
+def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> JsonDict:
     """Sum rates by status class. The last element of each key is the status code or class."""
     found: Counter[str] = Counter()
     for key, rate in rates.items():
@@ -77,7 +76,7 @@ def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> Plain:
     return {each: round(found[each], 2) for each in STATUS_CLASSES}
 
 
-def traffic_rates(span: SampleInterval) -> Plain:
+def traffic_rates(span: SampleInterval) -> JsonDict:
     """Return instance-wide rates per second, and the current connection and queue counts."""
     now = span.now.reading
     return {
@@ -112,7 +111,7 @@ class TrafficHistory:
         if before is not None:
             self.points.append(_history_point(SampleInterval(before, self.newest)))
 
-    def to_dict(self, now: CounterSample) -> Plain:
+    def to_dict(self, now: CounterSample) -> JsonDict:
         """Return all points, oldest first. Just after startup, include the partial interval."""
         points = list(self.points)
         if len(points) < POINTS_MIN and self.newest is not None and now.at - self.newest.at >= PARTIAL_MIN_S:

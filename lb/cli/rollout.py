@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from datetime import datetime
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import click
 
@@ -15,10 +15,9 @@ from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.config.rollout import inline_includes
 from lb.errors import OperatorError
+from lb.support.json_types import JsonDict
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
-
-JsonDict = dict[str, Any]
 
 
 class RolloutGroup(CommandGroup):

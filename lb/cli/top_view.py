@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from textwrap import wrap
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from lb.cli.admin_client import api_path
 from lb.cli.backends import format_member_view
 from lb.cli.events import format_actor, format_admin_state
 from lb.cli.output import format_age, format_ms, format_utc
+from lb.support.json_types import JsonDict
 
 KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
@@ -19,7 +20,6 @@ REASON_WIDTH_MAX: Final = 24  # Optional columns are dropped to fit names and th
 TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
-JsonDict = dict[str, Any]
 RowKey = tuple[str, str]  # (upstream, backend key), or ("", client).
 ApiAction = tuple[str, str, JsonDict | None, str]  # (method, path, body, success message)
 

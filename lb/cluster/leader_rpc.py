@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec
+from typing import Concatenate, ParamSpec
 
 from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.leader_tasks import LeaderTasks
@@ -28,12 +28,12 @@ from lb.errors import AccordError
 from lb.raft.messages import NO_MEMBER
 from lb.registry import Actor, BackendEntry, RenewLease, find_member, from_dict, to_dict
 from lb.registry.locks import lock_lost_refusal
+from lb.support.json_types import JsonDict
 
 FORWARD_TIMEOUT_S = 4.5
 
-Plain = dict[str, Any]
 P = ParamSpec("P")
-Call = Callable[Concatenate["LeaderRpc", P], Awaitable[Plain]]
+Call = Callable[Concatenate["LeaderRpc", P], Awaitable[JsonDict]]
 
 ON_LEADER: dict[str, Call[...]] = {}  # The methods decorated with `on_leader`, by name.
 
@@ -48,7 +48,7 @@ def on_leader(method: Call[P]) -> Call[P]:
     ON_LEADER[method.__name__] = method
 
     @wraps(method)
-    async def wrapper(self: LeaderRpc, /, *args: P.args, **kwargs: P.kwargs) -> Plain:
+    async def wrapper(self: LeaderRpc, /, *args: P.args, **kwargs: P.kwargs) -> JsonDict:
         assert not kwargs, "internal error: only a log position can be sent to the leader"
         cluster = self._cluster
         if cluster.require_replica().is_leader:
@@ -77,7 +77,7 @@ class LeaderRpc:
         self._cluster = cluster
 
     @on_leader
-    async def renew(self, upstream: str, key: str, by: Actor) -> Plain:
+    async def renew(self, upstream: str, key: str, by: Actor) -> JsonDict:
         """Renew a backend's lease. Return `{"ttl": seconds, "suspect": bool}`."""
         replica, leader_tasks = self.require_leader()
 
@@ -107,7 +107,7 @@ class LeaderRpc:
         return {"ttl": backend.ttl, "suspect": False}
 
     @on_leader
-    async def renew_lock(self, name: str, token: int) -> Plain:
+    async def renew_lock(self, name: str, token: int) -> JsonDict:
         """Renew a lock for its full TTL. Raise RefusedError `lock-lost` if it is no longer held."""
         replica, leader_tasks = self.require_leader()
         if await leader_tasks.renew_lock(name, token):
@@ -116,7 +116,7 @@ class LeaderRpc:
         raise RefusedError(reason.code.value, reason.detail, reason.hint)
 
     @on_leader
-    async def remove(self, name: str, force: bool, by: Actor) -> Plain:
+    async def remove(self, name: str, force: bool, by: Actor) -> JsonDict:
         """Remove a member. With `force`, do so even if the voters left up are not a quorum."""
         replica, leader_tasks = self.require_leader()
         # A new leader must commit an entry in its own term before it changes the membership.
@@ -125,7 +125,7 @@ class LeaderRpc:
         return {"revision": replica.registry.revision}
 
     @on_leader
-    async def transfer(self, to: str | None, by: Actor) -> Plain:
+    async def transfer(self, to: str | None, by: Actor) -> JsonDict:
         """
         Transfer leadership to `to`, or by default to the most up-to-date other voter.
 
@@ -173,7 +173,7 @@ class LeaderRpc:
         """Return the RPC handlers for forwarded calls, by method name."""
 
         def method(call: Call[...]) -> RpcHandler:
-            async def run(_: PeerIdentity, params: Plain) -> Plain:
+            async def run(_: PeerIdentity, params: JsonDict) -> JsonDict:
                 args = (
                     from_dict(Actor, each) if isinstance(each, dict) else each for each in params["given"]
                 )
@@ -190,7 +190,7 @@ class LeaderRpc:
 def with_rpc_errors(method: RpcHandler) -> RpcHandler:
     """Wrap an RPC handler so that its errors reach the caller as `CallRefused` with a code."""
 
-    async def call(claim: PeerIdentity, params: Plain) -> Plain:
+    async def call(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         try:
             return await method(claim, params)
         except (KeyError, TypeError, ValueError) as error:

@@ -52,6 +52,7 @@ from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
 from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_level
 from lb.storage.wal import CorruptLog
+from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,6 @@ NO_VOTE: Final = "this instance is not a voter in its cluster yet"
 PROMOTION_WAIT_S: Final = 60.0  # Maximum time after startup that having no vote blocks readiness.
 
 OnApplied = Callable[[Sequence[AppliedEntry]], None]
-Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class ClusterMember:
             self._describe_leader, lambda: self.replica is not None and self.halted is None
         )
         # Returns the status reported to peers; see `serve`.
-        self.own_report: Callable[[], Plain] = dict
+        self.own_report: Callable[[], JsonDict] = dict
         self.transport_error = ""  # Why peer connections cannot be set up, if they cannot.
         self._store = _store_settings(config())
         self._leader = NO_MEMBER
@@ -122,7 +122,7 @@ class ClusterMember:
         self._peer_addresses: dict[int, str] = {}  # The address in use for each peer, by member ID.
         self._tasks = RestartingTasks()
         self._leaving: asyncio.Task[None] | None = None  # Stops the replica when we leave a log.
-        self.recovery: asyncio.Task[Plain] | None = None  # The latest recovery; see `disaster`.
+        self.recovery: asyncio.Task[JsonDict] | None = None  # The latest recovery; see `disaster`.
         self._security: PeerCredentials | None = None  # The credentials that `peers` uses.
         self._loop = asyncio.get_running_loop()
         self.active = ActiveRegistry(data_dir, self._loop.time, wall)
@@ -184,7 +184,7 @@ class ClusterMember:
         self,
         sock: socket.socket | None,
         methods: Mapping[str, RpcHandler],
-        own_report: Callable[[], Plain] = dict,
+        own_report: Callable[[], JsonDict] = dict,
         *,
         serving: bool = False,
     ) -> None:
@@ -686,7 +686,7 @@ class ClusterMember:
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def call_all_members(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
+    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
         """
         Call `method` on all other members concurrently, with a timeout of `seconds`.
 
@@ -696,7 +696,7 @@ class ClusterMember:
             return {}
         peers = self.peers
 
-        async def call(member: int) -> Plain:
+        async def call(member: int) -> JsonDict:
             try:
                 return await peers.call(member, method, params, seconds)
             except (PeerRefused, PeerUnreachable, PeerTimeout) as error:

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Literal, cast
+from typing import Literal, cast
 
 from lb.cluster import recovery
 from lb.cluster.leader_rpc import LeaderRpc, with_rpc_errors
@@ -26,10 +26,10 @@ from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import refuse_migrated
 from lb.renames import public_name
+from lb.support.json_types import JsonDict
 
 BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.
 
-Plain = dict[str, Any]
 Progress = dict[str, tuple[int | None, int | None]]  # By name; see `ClusterOperations.replication_progress`.
 
 ROLES: Mapping[Role, RoleWord] = {
@@ -148,10 +148,10 @@ class ClusterOperations(LeaderRpc):
         reason = "the disk of node.data_dir is nearly full; free some space, or changes will soon be rejected"
         return f"{names}: {reason}" if names else ""
 
-    def _problems_by_member(self) -> dict[str, Plain]:
+    def _problems_by_member(self) -> dict[str, JsonDict]:
         return {**self._cluster.monitor.reports, self._cluster.name: self._own_problems()}
 
-    def _own_problems(self) -> Plain:
+    def _own_problems(self) -> JsonDict:
         trouble, replica = self._cluster.halted, self._cluster.replica
         return {"trouble": trouble.state if trouble else "", "full": replica.disk_problem if replica else ""}
 
@@ -238,7 +238,7 @@ class ClusterOperations(LeaderRpc):
         """Wait until the local registry includes all writes committed before this call."""
         await self._cluster.require_replica().read_barrier()
 
-    async def add_member(self, name: str, address: str, by: Actor) -> Plain:
+    async def add_member(self, name: str, address: str, by: Actor) -> JsonDict:
         """Invite a waiting instance, which then sends its own join request to the leader."""
         cluster = self._cluster
         self._require_embedded_log("add")
@@ -273,7 +273,7 @@ class ClusterOperations(LeaderRpc):
             )
         return {"revision": cluster.registry.revision, "member": name, "state": "joining"}
 
-    async def remove_member(self, name: str, by: Actor, *, force: bool) -> Plain:
+    async def remove_member(self, name: str, by: Actor, *, force: bool) -> JsonDict:
         """
         Remove a member. A leader first transfers leadership, as it cannot report its own removal.
         """
@@ -291,7 +291,7 @@ class ClusterOperations(LeaderRpc):
                 }  # This member was removed, and was disconnected before the response arrived.
             raise
 
-    async def bootstrap(self, by: Actor) -> Plain:
+    async def bootstrap(self, by: Actor) -> JsonDict:
         """Bootstrap the cluster without waiting for all listed members to respond."""
         cluster = self._cluster
         self._require_embedded_log("bootstrap")
@@ -303,7 +303,7 @@ class ClusterOperations(LeaderRpc):
             raise RefusedError("conflict", f"cannot bootstrap the cluster: {reason}")
         return {"cluster": cluster.registry.id, "revision": cluster.registry.revision}
 
-    async def recover(self, lost: tuple[str, ...], by: Actor) -> Plain:
+    async def recover(self, lost: tuple[str, ...], by: Actor) -> JsonDict:
         """Start a new single-member cluster from the local registry; see `disaster`."""
         self._require_embedded_log("recover")
         # Shield recovery from the caller's cancellation: stopping halfway would leave no cluster.
@@ -311,11 +311,11 @@ class ClusterOperations(LeaderRpc):
         self._cluster.recovery = task
         return await asyncio.shield(task)
 
-    async def bump_revision(self, by: Actor) -> Plain:
+    async def bump_revision(self, by: Actor) -> JsonDict:
         """Bump the revision, after a restore from an older state that no member could detect."""
         return await recovery.bump_revision(self._cluster, by)
 
-    async def migrate(self, to: str, by: Actor, password: str = "") -> Plain:
+    async def migrate(self, to: str, by: Actor, password: str = "") -> JsonDict:
         """Migrate the registry to another location; see `moving.move_to`."""
         return await migrate_registry(self._cluster, to, by, password)
 
@@ -330,10 +330,10 @@ class ClusterOperations(LeaderRpc):
                 "see docs/how-to/external-stores.md for what to do instead",
             )
 
-    async def call_all_members(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
+    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
         return await self._cluster.call_all_members(method, params, seconds)
 
-    def backup(self) -> Plain:
+    def backup(self) -> JsonDict:
         return to_dict(self._cluster.registry)
 
     # --- Peer RPCs ----------------------------------------------------------------------------
@@ -343,7 +343,7 @@ class ClusterOperations(LeaderRpc):
         own = {"who": self._handle_who, "join": self._handle_join, "invite": self._handle_invite}
         return {**{name: with_rpc_errors(each) for name, each in own.items()}, **self.leader_rpc_handlers()}
 
-    def status_report(self) -> Plain:
+    def status_report(self) -> JsonDict:
         """Return the cluster-related part of the status sent to peers; see `MemberMonitor`."""
         config, registry = self._cluster.config(), self._cluster.registry
         return {
@@ -365,7 +365,7 @@ class ClusterOperations(LeaderRpc):
         config, replica = self._cluster.config(), self._cluster.replica
         return ((config and config.store) or "") if replica and not replica.has_embedded_log else ""
 
-    async def _handle_who(self, _: PeerIdentity, __: Plain) -> Plain:
+    async def _handle_who(self, _: PeerIdentity, __: JsonDict) -> JsonDict:
         cluster = self._cluster
         replica = cluster.replica
         leader = cluster.registry.members.get(cluster.leader)
@@ -383,7 +383,7 @@ class ClusterOperations(LeaderRpc):
             "store": self._store_url(),
         }
 
-    async def _handle_join(self, claim: PeerIdentity, params: Plain) -> Plain:
+    async def _handle_join(self, claim: PeerIdentity, params: JsonDict) -> JsonDict:
         self._require_embedded_log("add")
         replica, leader_tasks = self.require_leader()
         name, address, id_ = params["name"], params["address"], params["member"]
@@ -407,7 +407,7 @@ class ClusterOperations(LeaderRpc):
             "members": [[each.id, each.name, each.address] for each in members],
         }
 
-    async def _handle_invite(self, _: PeerIdentity, params: Plain) -> Plain:
+    async def _handle_invite(self, _: PeerIdentity, params: JsonDict) -> JsonDict:
         cluster = self._cluster
         if cluster.replica is not None or cluster.halted is not None:
             raise RefusedError("conflict", f"{cluster.name} already belongs to a cluster")
@@ -421,7 +421,7 @@ def _base_member_status(member: Member) -> MemberStatus:
     return MemberStatus(member.name, member.address, role, member.id)
 
 
-def _unavailable_reason(report: Plain) -> str:
+def _unavailable_reason(report: JsonDict) -> str:
     """Return why a running member is unavailable according to its report, or an empty string."""
     if report.get("trouble"):
         state = public_name(report["trouble"])

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import orjson
@@ -41,6 +41,7 @@ from lb.registry import (
 )
 from lb.renames import public_name
 from lb.storage.atomic_file import Disk, NotDurableError
+from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +54,7 @@ UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease)
 BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
 RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
 
-Plain = dict[str, Any]
-Undo = tuple[str, str, Plain | None]  # A request to the admin API: method, path, body.
+Undo = tuple[str, str, JsonDict | None]  # A request to the admin API: method, path, body.
 
 
 class PolledState(NamedTuple):
@@ -134,7 +134,7 @@ class ChangeHistory:
             at: Unix time of the change. Defaults to now.
         """
         at = round(at or self._wall_clock(), 3)
-        record: Plain = {
+        record: JsonDict = {
             "at": at,
             "kind": kind,
             "text": text,
@@ -163,7 +163,7 @@ class ChangeHistory:
         text = f"{prefix}: {summarize_changes(changed)}"
         self.record("rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 
-    def latest_changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
+    def latest_changes(self, since: float, rows: int, kind: str = "") -> list[JsonDict]:
         """
         Return up to `rows` of the latest changes since the Unix time `since`, oldest first.
 
@@ -171,7 +171,7 @@ class ChangeHistory:
         obsolete.
         """
         of_kind = orjson.dumps({"kind": kind})[1:-1] if kind else b""
-        found: list[Plain] = []
+        found: list[JsonDict] = []
         changed_since: set[str] = set()
         for at, line in reversed(self._lines):
             if len(found) >= rows:

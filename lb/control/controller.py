@@ -31,7 +31,7 @@ from lb.balance.outlier import Ejected
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import RefusedError
-from lb.cluster.transport.peers import PeerIdentity, Plain
+from lb.cluster.transport.peers import PeerIdentity
 from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.acme import renewal
@@ -66,6 +66,7 @@ from lb.ipc.endpoints import KUBERNETES, DeniedEndpoints, Resolved, denied_endpo
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
+from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks
 from lb.telemetry import daemon_log
 
@@ -204,10 +205,10 @@ class Controller:
         """Start serving peer requests and connect to the other members."""
         views = MemberApi(self)
 
-        def own() -> Plain:
+        def own() -> JsonDict:
             return {**views.local_status(), "alarms": admin.alarms.for_peers}
 
-        async def standing(_: PeerIdentity, __: Plain) -> Plain:
+        async def standing(_: PeerIdentity, __: JsonDict) -> JsonDict:
             admins = self._admins.own_addresses()
             shared = self.cluster.status_report() | self._isolation.peer_status()
             return {**own(), **shared, "admins": admins}

@@ -16,7 +16,6 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from lb.cluster.member import ClusterMember
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
@@ -39,6 +38,7 @@ from lb.registry import (
 )
 from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_TIMEOUT_S, pending_rollout_id
 from lb.storage.atomic_file import Disk, NotDurableError
+from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -51,8 +51,6 @@ DECIDE_TIMEOUT_S = VOTE_TIMEOUT_S + 10.0  # Allows for a leader change.
 # silent peer sooner than this, so a member that is merely slow is still included.
 PEER_TIMEOUT_S = 2 * IDLE_TIMEOUT_S
 APPLY_TIMEOUT_S = 8.0  # How long a response waits for all members to apply the decision.
-
-Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,7 +354,7 @@ class RolloutManager:
             raise RefusedError("not-found", f"rollout {id_} does not exist")
         return rollout
 
-    async def member_states(self, seconds: float = 0.0) -> dict[str, Plain]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, JsonDict]:
         """
         Return `{"rollout": id, "problem": text}` for each instance, by name.
 
@@ -369,7 +367,7 @@ class RolloutManager:
         )
         return dict(sorted({self._cluster.name: own, **others}.items()))
 
-    async def wait_applied(self, _: object, params: Plain) -> Plain:
+    async def wait_applied(self, _: object, params: JsonDict) -> JsonDict:
         """Return this instance's rollout state once it has applied the decision or failed to."""
         until = self._loop.time() + min(params["seconds"], APPLY_TIMEOUT_S)
         while not self._is_applied(params["revision"]) and (left := until - self._loop.time()) > 0:

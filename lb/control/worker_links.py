@@ -14,12 +14,11 @@ from lb.control.publisher import SnapshotPublisher
 from lb.health.ejections import OutlierEjector
 from lb.ipc import channel
 from lb.ipc.channel import Frame, FrameStream
+from lb.support.json_types import JsonDict
 
 REPLACE_DELAY_S: Final = 1.0  # Delay from a link closing to replacing a worker that still runs.
 QUERY_TIMEOUT_S: Final = 1.0  # A slower worker is busy, and is left out of the result.
 QUERIES_MAX: Final = 64  # Maximum concurrent queries.
-
-Plain = dict[str, Any]
 
 
 class WorkerLinks:
@@ -37,7 +36,7 @@ class WorkerLinks:
         self._replace = replace
         self._streams: dict[int, FrameStream] = {}
         self._query_ids = count(1)
-        self._pending: dict[int, tuple[set[int], list[Plain], asyncio.Future[None]]] = {}
+        self._pending: dict[int, tuple[set[int], list[JsonDict], asyncio.Future[None]]] = {}
 
     def __contains__(self, slot: int) -> bool:
         return slot in self._streams
@@ -80,12 +79,12 @@ class WorkerLinks:
         for stream in self._streams.values():
             stream.send("cut", upstream=upstream, key=key)
 
-    async def query_all(self, question: str, **fields: Any) -> list[Plain]:
+    async def query_all(self, question: str, **fields: Any) -> list[JsonDict]:
         """Query all workers, and return the concatenation of the lists that arrive in time."""
         if not self._streams or len(self._pending) >= QUERIES_MAX:
             return []
         number = next(self._query_ids)
-        results: list[Plain] = []
+        results: list[JsonDict] = []
         done = asyncio.get_running_loop().create_future()
         self._pending[number] = (set(self._streams), results, done)
         for stream in self._streams.values():
@@ -99,7 +98,7 @@ class WorkerLinks:
             del self._pending[number]
         return results
 
-    def _on_response(self, slot: int, number: int, results: list[Plain]) -> None:
+    def _on_response(self, slot: int, number: int, results: list[JsonDict]) -> None:
         if number not in self._pending:
             return  # The query has already timed out.
         awaited, known, done = self._pending[number]

@@ -14,9 +14,10 @@ from enum import StrEnum
 from typing import Any, ClassVar, Literal
 
 from lb.model import ElectionAlgorithm, State
-from lb.registry.serialize import JsonDict, from_dict, to_dict
+from lb.registry.serialize import from_dict, to_dict
 from lb.registry.values import FEATURE_LEVEL, Actor, BackendEntry, FileBackendList, Lock, digest
 from lb.support.fast_dataclass import dataclass
+from lb.support.json_types import JsonDict
 
 IfMatch = tuple[int, ...] | Literal["*"] | None
 DueLease = tuple[str, str, int]  # (upstream, backend key, lease generation)

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from lb.registry.serialize import JsonDict, from_dict, to_dict
+from lb.registry.serialize import from_dict, to_dict
 from lb.registry.values import encode
 from lb.support.fast_dataclass import dataclass, replace
+from lb.support.json_types import JsonDict
 
 RESULTS_MAX: Final = 10_000  # Number of idempotency keys retained.
 UNUSED_MAX: Final = RESULTS_MAX // 4  # Evicted results that may stay in the shared list.

@@ -16,7 +16,8 @@ from operator import attrgetter
 from types import NoneType
 from typing import Annotated, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
-JsonDict = dict[str, Any]
+from lb.support.json_types import JsonDict
+
 Converter = Callable[[Any], Any]
 Codec = tuple[Converter | None, Converter | None]  # (encoder, decoder); None means no conversion.
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from lb.model import ElectionAlgorithm
 from lb.registry.idempotency import IdempotencyCache
-from lb.registry.serialize import JsonDict, from_dict, to_dict
+from lb.registry.serialize import from_dict, to_dict
 from lb.registry.values import (
     FEATURE_LEVEL,
     Block,
@@ -23,6 +23,7 @@ from lb.registry.values import (
     encode,
 )
 from lb.support.fast_dataclass import dataclass, replace
+from lb.support.json_types import JsonDict
 
 CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 

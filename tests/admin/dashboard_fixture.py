@@ -8,13 +8,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 from lb.admin.traffic import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
-
-Plain = dict[str, Any]
+from lb.support.json_types import JsonDict
 
 NOW = time.time()
 
 
-def rates(total: float, share_of_errors: float = 0.002) -> Plain:
+def rates(total: float, share_of_errors: float = 0.002) -> JsonDict:
     """Split a request rate across status classes."""
     return {
         "2xx": round(total * (0.93 - share_of_errors), 1),
@@ -24,7 +23,7 @@ def rates(total: float, share_of_errors: float = 0.002) -> Plain:
     }
 
 
-TRAFFIC: Plain = {  # The traffic of the responding instance.
+TRAFFIC: JsonDict = {  # The traffic of the responding instance.
     **rates(1062.9),
     "p50_ms": 6.2,
     "p99_ms": 52.0,
@@ -36,7 +35,7 @@ TRAFFIC: Plain = {  # The traffic of the responding instance.
 }
 
 
-def history() -> Plain:
+def history() -> JsonDict:
     """An hour with a traffic peak, and a failure in its last third."""
     points = []
     for i in range(POINTS_MAX):
@@ -57,7 +56,7 @@ def history() -> Plain:
     return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points}
 
 
-def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain:
+def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonDict:
     """One backend, healthy unless `more` overrides that."""
     return {
         "key": key,
@@ -92,7 +91,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain
     }
 
 
-def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
+def upstream(name: str, backends: list[JsonDict], **more: Any) -> JsonDict:
     """One upstream, with the totals of its backends."""
     return {
         "name": name,
@@ -116,7 +115,7 @@ def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
     }
 
 
-def upstreams() -> list[Plain]:
+def upstreams() -> list[JsonDict]:
     """Three upstreams. Two have an unusable backend, for different reasons."""
     leaving = {"state": "draining", "until": NOW + 1500, "usable": False}
     leaving |= {"reason": "draining: new kernel", "in_flight": 3}
@@ -155,7 +154,7 @@ def upstreams() -> list[Plain]:
     ]
 
 
-def listener(name: str, address: str, connections: int, total: float) -> Plain:
+def listener(name: str, address: str, connections: int, total: float) -> JsonDict:
     """One listener."""
     return {
         "name": name,
@@ -172,7 +171,7 @@ def listener(name: str, address: str, connections: int, total: float) -> Plain:
     }
 
 
-def certificate(days: int, *names: str) -> Plain:
+def certificate(days: int, *names: str) -> JsonDict:
     """One certificate that expires in the given number of days."""
     return {
         "used_by": ["listener.secure"],
@@ -183,7 +182,7 @@ def certificate(days: int, *names: str) -> Plain:
     }
 
 
-def standing() -> Plain:
+def standing() -> JsonDict:
     """The fields that /v1/status also returns."""
     return {
         "name": "lb-1",
@@ -214,7 +213,7 @@ def standing() -> Plain:
     }
 
 
-def overview() -> Plain:
+def overview() -> JsonDict:
     """The overview of a sample shop."""
     return {
         **standing(),
@@ -239,7 +238,7 @@ def overview() -> Plain:
     }
 
 
-def member(name: str, **more: Any) -> Plain:
+def member(name: str, **more: Any) -> JsonDict:
     """One cluster member."""
     return {
         "name": name,
@@ -256,7 +255,7 @@ def member(name: str, **more: Any) -> Plain:
     }
 
 
-def group() -> Plain:
+def group() -> JsonDict:
     """A healthy cluster of three members."""
     return {
         "id": "7f00aa11",
@@ -276,7 +275,7 @@ def group() -> Plain:
     }
 
 
-def instances() -> Plain:
+def instances() -> JsonDict:
     """Each instance's own status."""
     said = {
         "ready": True,
@@ -299,7 +298,7 @@ def instances() -> Plain:
     }
 
 
-def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) -> Plain:
+def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) -> JsonDict:
     """One request, as recorded in the access log."""
     at = datetime.fromtimestamp(NOW - seconds_ago, UTC)
     return {
@@ -331,7 +330,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
     }
 
 
-def exchanges() -> Plain:
+def exchanges() -> JsonDict:
     """Some failed requests."""
     slow = {"tries": [{"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}]}
     return {
@@ -343,7 +342,7 @@ def exchanges() -> Plain:
     }
 
 
-def changes() -> list[Plain]:
+def changes() -> list[JsonDict]:
     """A reload, after a backend was drained."""
     by = {"token": "ops", "member": "lb-1", "source": "api", "note": "new kernel"}
     path = "/v1/upstreams/shop/backends/shop-4"
@@ -396,7 +395,7 @@ ANSWERS: dict[str, Any] = {
     "/v1/rollouts": {"active": None, "voting": None, "members": {}, "rollouts": []},
 }
 
-DETAILS: Plain = {  # Used for every backend.
+DETAILS: JsonDict = {  # Used for every backend.
     "address": "10.0.0.13:8080",
     "source": "file",
     "labels": {"rack": "7"},

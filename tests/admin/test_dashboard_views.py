@@ -14,7 +14,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from admin import dashboard_fixture
-from admin.dashboard_fixture import Plain, group, member
+from admin.dashboard_fixture import group, member
 from admin.dashboard_harness import (
     CHROMIUM,
     PATIENCE_MS,
@@ -25,6 +25,7 @@ from admin.dashboard_harness import (
     stage,
     view_of,
 )
+from lb.support.json_types import JsonDict
 
 # Screenshot directory; `make pictures` sets docs/pictures.
 PICTURES = os.environ.get("LB_PICTURES", "")
@@ -52,11 +53,11 @@ def view(browser: Browser, fake: SampleAdmin) -> Iterator[View]:
         assert opened.abroad == []
 
 
-def with_group(**more: Any) -> Plain:
+def with_group(**more: Any) -> JsonDict:
     return {**dashboard_fixture.overview(), "cluster": group() | more}
 
 
-def event(number: int, *changes: Plain, **more: Any) -> str:
+def event(number: int, *changes: JsonDict, **more: Any) -> str:
     plain = {"revision": number, "at": 1.0, "kind": "put-backend", "changes": changes, **more}
     return f"id: {number}\ndata: {json.dumps(plain)}\n\n"
 
@@ -240,7 +241,7 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
     ],
 )
 def test_unhealthy_cluster_is_shown_prominently(
-    view: View, fake: SampleAdmin, more: Plain, says: str
+    view: View, fake: SampleAdmin, more: JsonDict, says: str
 ) -> None:
     fake.says("GET /v1/overview", with_group(**more))
 
@@ -423,7 +424,7 @@ def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: SampleA
     assert fake.last("PATCH").headers["If-Match"] == '"32"'
 
 
-def with_upstream(upstream: Plain) -> Plain:
+def with_upstream(upstream: JsonDict) -> JsonDict:
     return {**dashboard_fixture.overview(), "upstreams": [upstream]}
 
 

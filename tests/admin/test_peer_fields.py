@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from admin_harness import AdminHarness
 
-from lb.admin.peer_fields import Plain, from_peer_fields, with_peer_fields
+from lb.admin.peer_fields import from_peer_fields, with_peer_fields
+from lb.support.json_types import JsonDict
 
 
 @pytest.mark.parametrize(
@@ -41,8 +42,8 @@ from lb.admin.peer_fields import Plain, from_peer_fields, with_peer_fields
         ("standing", {"reason": "a"}, {"reason": "a"}),
     ],
 )
-async def test_fields_are_translated_both_ways(method: str, public: Plain, sent: Plain) -> None:
-    async def handler(_: object, __: Plain) -> Plain:
+async def test_fields_are_translated_both_ways(method: str, public: JsonDict, sent: JsonDict) -> None:
+    async def handler(_: object, __: JsonDict) -> JsonDict:
         return public
 
     assert await with_peer_fields(method, handler)(None, {}) == sent

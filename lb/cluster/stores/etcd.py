@@ -32,6 +32,7 @@ from lb.cluster.stores.journal import (
     StoreUnavailable,
 )
 from lb.config.store import StoreLocation
+from lb.support.json_types import JsonDict
 
 ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.
 CHUNK_BYTES: Final = 512 << 10  # Snapshot bytes per key.
@@ -42,8 +43,6 @@ UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC s
 CANCELLED, INVALID, INTERNAL, UNAVAILABLE = 1, 3, 13, 14
 # Transient errors. A server that is shutting down returns CANCELLED.
 TRANSIENT_CODES = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
-
-Plain = dict[str, Any]
 
 
 class EtcdJournal:
@@ -209,17 +208,17 @@ class EtcdJournal:
     def _key(self, name: str) -> str:
         return _to_base64(f"{self._prefix}{name}".encode())
 
-    def _entries_key_range(self) -> Plain:
+    def _entries_key_range(self) -> JsonDict:
         """Return the key range of everything under `log/`. "0" follows "/" in ASCII."""
         return {"key": self._key("log/"), "range_end": self._key("log0")}
 
     def _chunk_key(self, name: str, number: int) -> str:
         return self._key(f"snapshots/{name}/{number:08}")
 
-    async def _range(self, **request: Any) -> list[Plain]:
+    async def _range(self, **request: Any) -> list[JsonDict]:
         return list((await self._call("kv/range", request)).get("kvs", ()))
 
-    async def _call(self, path: str, body: Plain) -> Plain:
+    async def _call(self, path: str, body: JsonDict) -> JsonDict:
         """
         Send a request, failing over between servers. Raise StoreUnavailable if all are unavailable.
         """
@@ -238,7 +237,7 @@ class EtcdJournal:
             reason, "check that etcd is running, has a leader, and is reachable", maybe_applied=maybe_applied
         )
 
-    async def _call_current_server(self, path: str, body: Plain) -> Plain:
+    async def _call_current_server(self, path: str, body: JsonDict) -> JsonDict:
         for can_retry in (True, False):
             if self._user and not self._token:
                 await self._authenticate()
@@ -280,7 +279,7 @@ class EtcdJournal:
             )
         return StoreError(f"{at}: {message}", "see docs/how-to/external-stores.md")
 
-    async def _send_request(self, path: str, body: Plain) -> tuple[int, Plain]:
+    async def _send_request(self, path: str, body: JsonDict) -> tuple[int, JsonDict]:
         timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)
         at = self._servers[self._server_index]
         try:
@@ -293,7 +292,7 @@ class EtcdJournal:
             raise StoreUnavailable(f"{at} is not responding: {str(error) or type(error).__name__}") from None
 
     def _post(
-        self, path: str, body: Plain, timeout: aiohttp.ClientTimeout
+        self, path: str, body: JsonDict, timeout: aiohttp.ClientTimeout
     ) -> aiohttp.client._RequestContextManager:
         assert self._session is not None, "internal error: the etcd connection is not open"
         headers = {"Authorization": self._token} if self._token else {}
@@ -310,5 +309,5 @@ def _to_base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-def _decode_entry(kv: Plain) -> JournalEntry:
+def _decode_entry(kv: JsonDict) -> JournalEntry:
     return JournalEntry(int(kv["mod_revision"]), b64decode(kv.get("value", "")))

@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import orjson
 
@@ -34,11 +34,11 @@ from lb.cluster.transport.handshake import (
 )
 from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error
 from lb.errors import AccordError, InternalError
+from lb.support.json_types import JsonDict
 
 if TYPE_CHECKING:
     from lb.cluster.transport.peers import PeerTransport
 
-Plain = dict[str, Any]
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
@@ -121,7 +121,7 @@ class PeerConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        self._calls: dict[int, asyncio.Future[Plain]] = {}
+        self._calls: dict[int, asyncio.Future[JsonDict]] = {}
         self._last_call_id = 0
         self._buffered: list[bytes] | None = None  # Frames buffered after the first of this iteration.
         self._buffered_bytes = 0
@@ -272,7 +272,7 @@ class PeerConnection(asyncio.Protocol):
             self._flushed, self._flushed_at = flushed, now
         return now - self._flushed_at
 
-    async def call(self, method: str, params: Plain) -> Plain:
+    async def call(self, method: str, params: JsonDict) -> JsonDict:
         """
         Call `method` on the peer and return its result. The caller must apply a timeout.
 
@@ -295,7 +295,7 @@ class PeerConnection(asyncio.Protocol):
                 f"too many calls to cluster member {self.address} are waiting for a response"
             )
         self._last_call_id = call_id = (self._last_call_id + 1) % _CALL_ID_LIMIT
-        future: asyncio.Future[Plain] = self._loop.create_future()
+        future: asyncio.Future[JsonDict] = self._loop.create_future()
         self._calls[call_id] = future
         self._write_frame(FrameKind.CALL, _CALL.pack(call_id, len(name)) + name + body)
         try:
@@ -303,7 +303,7 @@ class PeerConnection(asyncio.Protocol):
         finally:
             self._calls.pop(call_id, None)
 
-    def send_response(self, call_id: int, result: Plain) -> None:
+    def send_response(self, call_id: int, result: JsonDict) -> None:
         body = orjson.dumps(result)
         if len(body) + _CALL_ID.size > BODY_BYTES_MAX:
             self.send_call_error(
@@ -457,7 +457,7 @@ class PeerConnection(asyncio.Protocol):
             error = decode_refusal(body[_CALL_ID.size :])
             future.set_exception(PeerRefused(error.code, error.message, error.hint))
 
-    def _pop_pending_call(self, body: bytes) -> asyncio.Future[Plain] | None:
+    def _pop_pending_call(self, body: bytes) -> asyncio.Future[JsonDict] | None:
         """Remove and return the future for a response, or None if the response is too late."""
         if len(body) < _CALL_ID.size:
             raise BadFrameError("truncated response from a cluster member")
@@ -488,7 +488,7 @@ class PeerConnection(asyncio.Protocol):
             self._transport.write(b"".join(frames))
 
 
-def _parse_json_object(text: bytes) -> Plain:
+def _parse_json_object(text: bytes) -> JsonDict:
     try:
         parsed = orjson.loads(text)
     except orjson.JSONDecodeError:

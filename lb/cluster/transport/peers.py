@@ -34,7 +34,6 @@ from lb.cluster.transport.connection import (
     PeerRefused,
     PeerTimeout,
     PeerUnreachable,
-    Plain,
 )
 from lb.cluster.transport.handshake import (
     BOOT_BYTES,
@@ -53,6 +52,7 @@ from lb.cluster.transport.resolver import PeerResolver
 from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
 from lb.raft.codec import BadMessageError, peek_sender_recipient
+from lb.support.json_types import JsonDict
 
 __all__ = [
     "PROTOCOL",
@@ -64,13 +64,12 @@ __all__ = [
     "PeerTimeout",
     "PeerTransport",
     "PeerUnreachable",
-    "Plain",
     "RpcHandler",
 ]
 
 log = logging.getLogger(__name__)
 
-RpcHandler = Callable[[PeerIdentity, Plain], Awaitable[Plain]]
+RpcHandler = Callable[[PeerIdentity, JsonDict], Awaitable[JsonDict]]
 
 OPEN_METHODS: Final = frozenset({"who", "join", "invite"})  # Non-members may call these.
 CONNECT_TIMEOUT_S: Final = 2.0  # Covers connecting and the whole handshake.
@@ -208,7 +207,7 @@ class PeerTransport:
         conn = self._send_conns.get(to)
         return conn is not None and conn.send(data)
 
-    async def call(self, to: int | str, method: str, params: Plain, seconds: float) -> Plain:
+    async def call(self, to: int | str, method: str, params: JsonDict, seconds: float) -> JsonDict:
         """
         Call `method` on a peer and return its result.
 
@@ -327,7 +326,7 @@ class PeerTransport:
             )
         self._on_message(connection.peer.member, data)
 
-    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: Plain) -> None:
+    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: JsonDict) -> None:
         if method not in OPEN_METHODS and not connection.is_same_cluster:
             detail = f"only cluster members may call {method}"
             connection.send_call_error(call_id, CallRefused("not-a-member", detail))
@@ -483,8 +482,8 @@ class PeerTransport:
         return found
 
     async def _call_address(
-        self, address: str, addresses: Sequence[tuple[str, int]], method: str, params: Plain
-    ) -> Plain:
+        self, address: str, addresses: Sequence[tuple[str, int]], method: str, params: JsonDict
+    ) -> JsonDict:
         connection = await self._dial(address, addresses, ConnectionPurpose.CALLS)
         try:
             return await connection.call(method, params)
@@ -506,7 +505,7 @@ class PeerTransport:
     # Inbound RPCs
 
     async def _run_handler(
-        self, connection: PeerConnection, call_id: int, method: str, params: Plain
+        self, connection: PeerConnection, call_id: int, method: str, params: JsonDict
     ) -> None:
         try:
             async with asyncio.timeout(HANDLER_TIMEOUT_S):

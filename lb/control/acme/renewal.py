@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from uuid import uuid4
 
 import orjson
@@ -38,6 +38,7 @@ from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
 from lb.registry.locks import acme_lock_name
 from lb.storage.atomic_file import Disk, NotDurableError, temp_path
 from lb.storage.data_dir import DIRECTORY_MODE
+from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -67,8 +68,6 @@ RELOAD_FAILURES_MAX: Final = 4  # A reload caps the failure count at this value:
 
 RESERVED_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
 WRITE_ERRORS: Final = (OSError, NotDurableError)
-
-Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +187,7 @@ class AcmeManager:
         for name, each in self._failures.items():
             self._failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
-    async def on_peer_query(self, _: object, params: Plain) -> Plain:
+    async def on_peer_query(self, _: object, params: JsonDict) -> JsonDict:
         """
         Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
         """
@@ -428,7 +427,7 @@ def _issuer_comment(ca: str) -> bytes:
     return f"# {ca}\n".encode()
 
 
-async def _run_order_process(request: Plain) -> str:
+async def _run_order_process(request: JsonDict) -> str:
     """Run the order in a subprocess, and return the certificate, chain and key as PEM."""
     argv = sys.executable, "-m", "lb.control.acme.order"
     try:

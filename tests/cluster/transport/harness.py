@@ -27,13 +27,13 @@ from lb.cluster.transport.peers import (
     CallRefused,
     PeerCredentials,
     PeerTransport,
-    Plain,
     RpcHandler,
 )
 from lb.cluster.transport.security import cert_fingerprint
 from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
+from lb.support.json_types import JsonDict
 
 GROUP = "0af1" * 8
 SECRET = b"correct horse battery staple"
@@ -105,10 +105,10 @@ class Instance:
         return self.claim.address
 
     async def start(self) -> None:
-        async def who(claim: PeerIdentity, params: Plain) -> Plain:
+        async def who(claim: PeerIdentity, params: JsonDict) -> JsonDict:
             return {"name": self.name, "asked_by": claim.name, **params}
 
-        async def no(claim: PeerIdentity, params: Plain) -> Plain:
+        async def no(claim: PeerIdentity, params: JsonDict) -> JsonDict:
             raise CallRefused("never", "it does not", "ask another")
 
         sock = listening_socket()

@@ -37,8 +37,8 @@ from lb.cluster.transport.peers import (
     PeerTimeout,
     PeerTransport,
     PeerUnreachable,
-    Plain,
 )
+from lb.support.json_types import JsonDict
 
 SECURITIES = pytest.mark.parametrize("security", [PeerCredentials.none, with_secret])
 
@@ -195,7 +195,7 @@ async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
     a, b = make_instances(2, with_secret)
     started, released = asyncio.Event(), asyncio.Event()
 
-    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         started.set()
         await released.wait()
         return {}
@@ -225,7 +225,7 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     a, b = make_instances(2, with_secret)
     released = asyncio.Event()
 
-    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         await released.wait()
         return {}
 
@@ -247,10 +247,10 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
 async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptureFixture) -> None:
     a, b = make_instances(2, with_secret)
 
-    async def broken(claim: PeerIdentity, params: Plain) -> Plain:
+    async def broken(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         return {"x": params["missing"]}
 
-    async def foreseen(claim: PeerIdentity, params: Plain) -> Plain:
+    async def foreseen(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         raise PeerTimeout("another did not answer")
 
     b.methods = {"broken": broken, "foreseen": foreseen}
@@ -268,7 +268,7 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
 async def test_oversized_response_is_rejected() -> None:
     a, b = make_instances(2, with_secret)
 
-    async def large(claim: PeerIdentity, params: Plain) -> Plain:
+    async def large(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         return {"x": "y" * params["size"]}
 
     b.methods = {"large": large}
@@ -457,7 +457,7 @@ async def test_close_during_activity_leaks_nothing() -> None:
     """The fixture counts descriptors and tasks afterwards."""
     a, b, c = make_instances(3, with_secret)
 
-    async def slow(claim: PeerIdentity, params: Plain) -> Plain:
+    async def slow(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         await asyncio.Event().wait()
         return {}
 
