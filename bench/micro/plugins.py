@@ -28,7 +28,8 @@ from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.chain import LoadedPlugin, PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
-from lb.proxy.route_context import RouteContext, WorkerState
+from lb.proxy.route_context import RouteContext
+from lb.proxy.worker_state import WorkerState
 from lb.telemetry.metrics import MetricsWriter, create_memory
 from lb.testing import FakeContext
 

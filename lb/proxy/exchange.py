@@ -13,7 +13,7 @@ Before an endpoint is selected, a chunked request body may be buffered so that i
 with Content-Length. A failed attempt returns from CONNECTING or SENT to CONNECTING if the retry
 policy (`lb.balance.retry`) allows it. Otherwise the client gets a local reply, which is a response
 that the proxy generates itself. Methods are in the order in which a request reaches them, and most
-are documented in `ExchangeInterface`.
+are documented in the interfaces that `exchange_interface.py` lists.
 
 The client and backend connections handle the wire format. Components that inspect or buffer a
 response form a filter chain (`bodies/stages.py`). Backend events enter its first stage, and the
@@ -65,14 +65,15 @@ from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.pinned import PinnedConnections
 from lb.proxy.bodies.buffer import BufferedResponse, maybe_buffer_request
+from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.null_client import NULL_CLIENT
-from lb.proxy.exchange_interface import ExchangeInterface
 from lb.proxy.recent_requests import FAILED_STATUS
-from lb.proxy.route_context import RouteContext, WorkerState
+from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.worker_state import WorkerState
 
 if TYPE_CHECKING:
     import asyncio
@@ -81,7 +82,6 @@ if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
     from lb.proxy.backends.pool import PendingConnect
     from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
-    from lb.proxy.bodies.filters import ResponseFilter
     from lb.proxy.plugins.hooks import PluginHooks
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
@@ -111,7 +111,7 @@ _NEUTRAL: Final = Fault.NEUTRAL
 _SUCCESS: Final = Fault.SUCCESS
 
 
-class Exchange(ExchangeInterface):
+class Exchange(FilterExchange):
     """
     Proxies one request to a backend, relays the response, and records the outcome.
 
@@ -943,7 +943,7 @@ class Exchange(ExchangeInterface):
         detail = f"route.{self.route_name}.timeout expired"
         self.end_early(Reply(504, "backend_timeout", detail), timed_out=timed_out)
 
-    def uses_endpoint(self, endpoints: Container[LiveEndpoint]) -> bool:
+    def uses_endpoint(self, endpoints: Container[object]) -> bool:
         return self._endpoint in endpoints
 
     def on_soft_drain(self) -> None:

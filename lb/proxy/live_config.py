@@ -25,10 +25,11 @@ from lb.proxy.cache.cache import WorkerCache
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
 from lb.proxy.plugins.host import PluginHost
-from lb.proxy.route_context import RouteContext, WorkerState
+from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.proxy.static.roots import StaticRoots
+from lb.proxy.worker_state import WorkerState
 from lb.telemetry.metrics import OwnerKey
 
 if TYPE_CHECKING:

@@ -33,9 +33,10 @@ from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_of
 from lb.proxy.overload import FdBudget, LoadShedder
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
-from lb.proxy.route_context import RouteContext, WorkerState
+from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.proxy.worker_state import WorkerState
 from lb.support.linux import malloc_trim
 from lb.telemetry.metrics import MetricsWriter
 

@@ -16,7 +16,7 @@ from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from lb.model import Buffer, ListenerLimits, ListenerTimeouts, Route, Upstream
 from lb.proxy.clients import http2
 from lb.proxy.clients.http2 import Http2Connection
-from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.harness import (
     DEADLINE_S,
     LISTENER,

@@ -20,7 +20,7 @@ from http2.test_clients import answer
 from lb.http2.events import DataReceived, StreamClosed
 from lb.http2.settings import new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
-from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.clients_harness import backend
 from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from wire.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99

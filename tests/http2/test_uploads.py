@@ -14,7 +14,7 @@ from e2e.harness import Daemon, until
 from lb.http2.events import StreamClosed
 from lb.http2.settings import new_upstream_connection
 from lb.model import Buffer, Upstream, UpstreamLimits
-from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.harness import DEADLINE_S, Connection, Origin, Proxy, response, response_script
 
 MIB = 1024 * 1024

@@ -10,6 +10,7 @@ from itertools import count
 
 import pytest
 
+from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.coalescing import WAITS_MAX
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests
@@ -31,6 +32,7 @@ def prolong_fetches(proxy: Proxy, seconds: float) -> None:
     def backdate() -> None:
         for client in proxy.server.clients:
             for exchange in client.exchanges:
+                assert isinstance(exchange, FilterExchange)
                 for stage in exchange.filters:
                     stage._asked -= seconds  # type: ignore[attr-defined]
                     if (kept := stage._kept) is not None:  # type: ignore[attr-defined]

@@ -41,8 +41,8 @@ from lb.proxy import server
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.clients import http1
 from lb.proxy.clients.null_client import NULL_CLIENT
-from lb.proxy.route_context import WorkerState
 from lb.proxy.sockets import deadlines
+from lb.proxy.worker_state import WorkerState
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim
 from wire.harness import (

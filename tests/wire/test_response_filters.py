@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, Splice
-from lb.proxy.route_context import BUFFERED_BYTES_MAX
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
 from wire.plugin_harness import proxy_with_hooks
 

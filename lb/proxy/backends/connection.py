@@ -1,4 +1,9 @@
-"""The interface to a backend for one attempt: an HTTP/1.1 connection or an HTTP/2 stream."""
+"""
+The two interfaces between a request and a backend, for one attempt.
+
+The request calls a `BackendStream`, such as an HTTP/1.1 connection or an HTTP/2 stream, which
+reports the response to a `BackendExchange`.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +11,17 @@ from abc import ABC, abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from lb.balance.retry import Failure
 from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import BytesLike
+from lb.http1.framing import BodyReader, BytesLike
+from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     import asyncio
 
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 LONG_POLL_MAX_S: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
 
@@ -30,7 +36,103 @@ class PoolKey(NamedTuple):
 DEFAULT_KEY: Final = PoolKey()
 
 
-def timeout_extension(exchange: ExchangeInterface, head: ResponseHead | None, pause: float) -> float:
+class BackendExchange(ClientExchange):
+    """An in-flight request, as seen by a connection pool and by the source of its response."""
+
+    __slots__ = ()
+
+    # Called by the connection pool.
+
+    @abstractmethod
+    def on_connected(self, connection: BackendStream, seconds: float) -> None:
+        """Send the request on a new connection, which took `seconds` to establish."""
+
+    @abstractmethod
+    def on_connect_failed(self, failure: Failure, detail: str) -> None:
+        """Handle a failure to connect to the endpoint."""
+
+    # Called by the backend connection or stream.
+
+    @property
+    @abstractmethod
+    def can_read_ahead(self) -> bool:
+        """Whether the flow-control window for the backend may grow beyond its initial size."""
+
+    @abstractmethod
+    def pause_request(self) -> None:
+        """Apply backpressure because the backend reads more slowly than the client sends."""
+
+    @abstractmethod
+    def resume_request(self) -> None:
+        """Resume the request body after the backend has caught up."""
+
+    @property
+    @abstractmethod
+    def is_retryable(self) -> bool:
+        """Whether the request can be retried even if a backend may have processed it."""
+
+    @property
+    @abstractmethod
+    def plugin_headers(self) -> tuple[str, ...]:
+        """Header names that plugins set or removed. Client values must not reach the backend."""
+
+    @property
+    @abstractmethod
+    def tunnel_timeout_s(self) -> float:
+        """The idle timeout for tunnels, event streams and long polls, in seconds."""
+
+    @abstractmethod
+    def mark_non_grpc_upstream(self) -> None:
+        """Record that the upstream serves ordinary HTTP responses, not only gRPC."""
+
+    @abstractmethod
+    def on_interim_response(self, head: ResponseHead) -> None:
+        """Forward a 1xx response (RFC 9110 15.2), unless the client uses HTTP/1.0."""
+
+    @abstractmethod
+    def on_response_head(
+        self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float
+    ) -> None:
+        """Receive the response headers. `payload` is the body data that arrived with them."""
+
+    @abstractmethod
+    def on_response_data(self, payload: BytesLike) -> None:
+        """Receive more of the response body."""
+
+    @abstractmethod
+    def client_splice_target(self) -> asyncio.Transport | None:
+        """Return the transport to splice the response body to, or None if it cannot be spliced."""
+
+    @abstractmethod
+    def on_response_spliced(self, size: int) -> None:
+        """Count response body bytes that were spliced to the client."""
+
+    @abstractmethod
+    def on_response_trailers(self, trailers: bytes) -> None:
+        """Receive the response trailers, which carry the status of a gRPC call."""
+
+    @abstractmethod
+    def on_response_end(self, now: float, *, reusable: bool) -> None:
+        """Handle the end of the response. `reusable` says whether its connection can be reused."""
+
+    @abstractmethod
+    def on_upgrade(self, head: ResponseHead, payload: bytes, now: float) -> None:
+        """Handle a requested 101 response, and start tunnelling in both directions."""
+
+    @abstractmethod
+    def on_backend_failure(self, failure: Failure, detail: str) -> None:
+        """Report a failed attempt. It passes through the response stages to `fail_attempt`."""
+
+    @abstractmethod
+    def enable_tcp_keepalive(self) -> None:
+        """Enable TCP keepalive on both sides, to detect a dead peer during long silences."""
+
+    @abstractmethod
+    def pin_connection(self, connection: BackendStream, now: float) -> None:
+        """Pin a connection that carried NTLM or Negotiate authentication to this client."""
+
+
+def timeout_extension(exchange: BackendExchange, head: ResponseHead | None, pause: float) -> float:
     """
     Return the seconds by which to extend an expired response timeout, or 0.
 
@@ -74,7 +176,7 @@ class BackendStream(ABC):
     @abstractmethod
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -134,7 +236,7 @@ class BackendStream(ABC):
         """Resume reading."""
 
     @abstractmethod
-    def release(self, exchange: ExchangeInterface, now: float) -> None:
+    def release(self, exchange: BackendExchange, now: float) -> None:
         """Make the connection available for reuse after a complete response."""
 
     @abstractmethod

@@ -1,12 +1,15 @@
-"""The runtime state of one endpoint in one worker."""
+"""The runtime state of one endpoint in one worker, and the interface of requests that wait for one."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import deque
+from collections.abc import Sequence
 
 from lb.balance.failure_penalty import FailurePenalty
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
 from lb.model import FAILING, Drain, Endpoint, Health, State, endpoint_authority
+from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.local_counters import LocalCounters, SlotCache
@@ -148,3 +151,19 @@ class LiveEndpoint:
     def cancel_drain(self) -> None:
         """Cancel the drain timers."""
         self.force_drain_at = self.soft_drain_at = NEVER
+
+
+class QueuedExchange(BackendExchange):
+    """An in-flight request, as seen by the upstream's queue."""
+
+    __slots__ = ("excluded",)
+
+    excluded: Sequence[LiveEndpoint]  # endpoints that must not receive the request
+
+    @abstractmethod
+    def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
+        """Leave the upstream's queue and start an attempt on `endpoint`."""
+
+    @abstractmethod
+    def on_queue_timeout(self) -> None:
+        """Return 503 because no endpoint became free within `limits.queue_timeout`."""

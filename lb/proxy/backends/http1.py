@@ -29,11 +29,16 @@ from lb.http1.framing import (
 )
 from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX, RESPONSE_HEAD_BYTES_MAX
 from lb.http1.start_lines import convert_lf_to_crlf, validate_partial_response
-from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey, timeout_extension
+from lb.proxy.backends.connection import (
+    DEFAULT_KEY,
+    BackendExchange,
+    BackendStream,
+    PoolKey,
+    timeout_extension,
+)
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, SPLICES_MAX, Splice
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
-from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.read_after_reset import read_remaining
 from lb.proxy.sockets.send_progress import (
@@ -44,11 +49,11 @@ from lb.proxy.sockets.send_progress import (
     send_quickack,
     unacked_bytes,
 )
+from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http1_pool import Http1Pool
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 COPIED_BYTES_MAX: Final = 8 * 1024  # Up to this size, copying is cheaper than a memoryview.
 _EMPTY: Final[BytesLike] = b""
@@ -105,7 +110,7 @@ class BackendConnection(BackendStream):
         self.pool_key = pool_key
         # set by `connection_made`
         self._transport: asyncio.Transport = None  # type: ignore[assignment]
-        self._exchange: ExchangeInterface | None = None
+        self._exchange: BackendExchange | None = None
         self._phase = _IDLE
         self._buffer = b""
         self._body: BodyReader | None = None
@@ -281,7 +286,7 @@ class BackendConnection(BackendStream):
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -366,7 +371,7 @@ class BackendConnection(BackendStream):
         if not self._transport.is_closing() and self._transport.can_write_eof():
             self._transport.write_eof()
 
-    def release(self, exchange: ExchangeInterface, now: float) -> None:
+    def release(self, exchange: BackendExchange, now: float) -> None:
         if self.pinned:
             exchange.pin_connection(self, now)
         else:
@@ -443,9 +448,7 @@ class BackendConnection(BackendStream):
             self._extend_timeout(head)  # Decide now, since these headers are too large to retain.
         return head
 
-    def _handle_final_response(
-        self, exchange: ExchangeInterface, head: ResponseHead, rest: BytesLike
-    ) -> None:
+    def _handle_final_response(self, exchange: BackendExchange, head: ResponseHead, rest: BytesLike) -> None:
         fields = head.fields
         self.idle_hint = fields.keep_alive
         if fields.close or (not head.minor and (fields.chunked or not fields.persistent)):
@@ -491,7 +494,7 @@ class BackendConnection(BackendStream):
         else:
             self.reuse_delay_s = REUSE_DELAY_S
 
-    def _handle_interim_response(self, exchange: ExchangeInterface, head: ResponseHead, rest: bytes) -> bytes:
+    def _handle_interim_response(self, exchange: BackendExchange, head: ResponseHead, rest: bytes) -> bytes:
         """Forward a 1xx response or start a tunnel. Return the bytes that remain to be parsed."""
         if head.status == 101 and exchange.upgrade and head.fields.upgrade == exchange.upgrade:
             self.expires = 0.0

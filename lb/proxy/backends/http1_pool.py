@@ -5,17 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance.retry import Failure
 from lb.errors import InternalError
-from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http1 import BackendConnection
 from lb.proxy.backends.pool import CONNECTS_MAX, PendingConnect, Pool, format_connect_error
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
@@ -26,9 +23,7 @@ class Http1ConnectAttempt(PendingConnect):
 
     __slots__ = ("_connection", "_pool", "_pool_key", "_started", "_task", "deadline")
 
-    def __init__(
-        self, pool: Http1Pool, exchange: ExchangeInterface, timeout: float, pool_key: PoolKey
-    ) -> None:
+    def __init__(self, pool: Http1Pool, exchange: BackendExchange, timeout: float, pool_key: PoolKey) -> None:
         super().__init__(exchange)
         self._pool = pool
         self._pool_key = pool_key
@@ -134,7 +129,7 @@ class Http1Pool(Pool):
             self.record_idle_close(connection)
         connection.close()
 
-    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         if len(self._connecting) >= CONNECTS_MAX:
             return None
         connecting = Http1ConnectAttempt(self, exchange, self.connect_timeout, pool_key)

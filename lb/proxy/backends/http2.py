@@ -39,8 +39,7 @@ from lb.http2.translate import (
     underscore_headers,
 )
 from lb.net.tls import HTTP2
-from lb.proxy.backends.connection import BackendStream, timeout_extension
-from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
+from lb.proxy.backends.connection import BackendExchange, BackendStream, timeout_extension
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.http2_socket import (
     BRIEF_PAUSE_S,
@@ -51,11 +50,11 @@ from lb.proxy.sockets.http2_socket import (
     HttpFields,
 )
 from lb.proxy.sockets.read_after_reset import has_unread_data
+from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http2_pool import Http2Pool
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 # Silence with open streams before a PING is sent. gRPC servers penalise four pings in 5 minutes.
 PING_AFTER_S: Final = 330.0
@@ -273,7 +272,7 @@ class Http2BackendConnection(Http2Socket):
             stream.fail, Failure.UNPROCESSED, "the backend is closing the connection (GOAWAY)"
         )
 
-    def schedule_431(self, exchange: ExchangeInterface) -> None:
+    def schedule_431(self, exchange: BackendExchange) -> None:
         """Schedule a 431 response for a request whose headers exceed the backend's limit."""
         detail = f"the request headers exceed the backend's limit ({self.head_max} bytes)"
         self._loop.call_soon(exchange.end_early, Reply(431, "too_large", detail))
@@ -423,7 +422,7 @@ class Http2BackendStream(BackendStream):
         self.reuse_delay_s = 0.0
         self.deadline = NEVER
         self._connection = connection
-        self._exchange: ExchangeInterface | None = None
+        self._exchange: BackendExchange | None = None
         self._head: ResponseHead | None = None  # the response headers, once received
         self._body: ChunkedBody | None = None  # the response body, set with `_head`
         self._is_rpc = False  # a gRPC or Connect call
@@ -441,7 +440,7 @@ class Http2BackendStream(BackendStream):
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -560,7 +559,7 @@ class Http2BackendStream(BackendStream):
         self._release_window(flows=read_ahead and monotonic() < self._paused_at + BRIEF_PAUSE_S)
         self._update_deadline()
 
-    def release(self, exchange: ExchangeInterface, now: float) -> None:
+    def release(self, exchange: BackendExchange, now: float) -> None:
         """Do nothing: the stream closes on its own, and the connection stays in the pool."""
 
     def close(self) -> None:

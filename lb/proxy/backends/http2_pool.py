@@ -5,19 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance.retry import Failure
 from lb.errors import InternalError
 from lb.http2 import resets
 from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
-from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
 from lb.proxy.backends.pool import CONNECTS_MAX, PendingConnect, Pool, format_connect_error
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 LEARNED_LIMIT_TTL_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 
@@ -27,7 +24,7 @@ class StreamWaiter(PendingConnect):
 
     __slots__ = ("_pool", "deadline", "started")
 
-    def __init__(self, pool: Http2Pool, exchange: ExchangeInterface, timeout: float) -> None:
+    def __init__(self, pool: Http2Pool, exchange: BackendExchange, timeout: float) -> None:
         super().__init__(exchange)
         self._pool = pool
         self.started = monotonic()
@@ -100,7 +97,7 @@ class Http2Pool(Pool):
     ) -> BackendStream | None:
         return self.acquire(now)
 
-    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         if len(self._waiters) >= CONNECTS_MAX:
             return None
         waiter = StreamWaiter(self, exchange, self.connect_timeout)
@@ -115,7 +112,7 @@ class Http2Pool(Pool):
         if exchange is not None:
             exchange.on_connect_failed(failure, detail)
 
-    def _remove_waiter(self, waiter: StreamWaiter) -> ExchangeInterface | None:
+    def _remove_waiter(self, waiter: StreamWaiter) -> BackendExchange | None:
         self._waiters.pop(waiter, None)
         self.unwatch(waiter)
         waiter.deadline = NEVER

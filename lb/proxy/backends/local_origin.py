@@ -9,9 +9,8 @@ outlier detection and retries do not apply.
 from __future__ import annotations
 
 from lb.http1.framing import BytesLike
-from lb.proxy.backends.connection import BackendStream
+from lb.proxy.backends.connection import BackendExchange, BackendStream
 from lb.proxy.bodies.request_body import RequestBody
-from lb.proxy.exchange_interface import ExchangeInterface
 
 
 class LocalOrigin(BackendStream):
@@ -36,7 +35,7 @@ class LocalOrigin(BackendStream):
     def resume_reading(self) -> None:
         """Resume delivering the body."""
 
-    def release(self, exchange: ExchangeInterface, now: float) -> None:
+    def release(self, exchange: BackendExchange, now: float) -> None:
         """Release resources after the whole response has been delivered."""
 
     def close(self) -> None:

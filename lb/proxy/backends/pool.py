@@ -15,18 +15,15 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from lb.balance.retry import Failure
 from lb.model import HTTPS, Upstream
-from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.support.linux import is_local_exhaustion
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +42,8 @@ class PendingConnect:
 
     __slots__ = ("exchange",)
 
-    def __init__(self, exchange: ExchangeInterface) -> None:
-        self.exchange: ExchangeInterface | None = exchange
+    def __init__(self, exchange: BackendExchange) -> None:
+        self.exchange: BackendExchange | None = exchange
 
 
 class Pool(ABC):
@@ -140,7 +137,7 @@ class Pool(ABC):
         """
 
     @abstractmethod
-    def connect(self, exchange: ExchangeInterface, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
         """Start connecting for `exchange`. Return None if `CONNECTS_MAX` are already pending."""
 
     # Called by the upstream.

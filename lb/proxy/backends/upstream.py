@@ -16,7 +16,7 @@ import ssl
 from collections import OrderedDict, deque
 from collections.abc import Collection, Container, Mapping, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance import Balancer, make_balancer
 from lb.balance.attribution import Fault
@@ -39,16 +39,13 @@ from lb.model import (
 )
 from lb.net.tls import HTTP2, client_context
 from lb.proxy.backends.ejections import EjectionReporter
-from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.endpoint import LiveEndpoint, QueuedExchange
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred import PreferredEndpointIndex
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 from lb.telemetry.metrics import MetricsWriter
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 QUEUE_MAX: Final = 100_000  # hard limit on queued requests, regardless of the config
 SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow start
@@ -62,7 +59,7 @@ class QueuedRequest:
 
     __slots__ = ("deadline", "exchange", "key")
 
-    def __init__(self, exchange: ExchangeInterface, key: bytes, deadline: float) -> None:
+    def __init__(self, exchange: QueuedExchange, key: bytes, deadline: float) -> None:
         self.exchange = exchange
         self.key = key
         self.deadline = deadline
@@ -347,7 +344,7 @@ class LiveUpstream:
             if self._queue:
                 self._loop.call_soon(self._dispatch_queued)
 
-    def enqueue(self, exchange: ExchangeInterface, key: bytes, now: float) -> QueuedRequest | None:
+    def enqueue(self, exchange: QueuedExchange, key: bytes, now: float) -> QueuedRequest | None:
         """Queue a request. Return None if no endpoint is at its limit or the queue is full."""
         limits = self.policy.limits
         limit = min(-(-limits.queue // self._workers), QUEUE_MAX)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from lb.http.local_reply import Reply
 from lb.http.long_lived import is_event_stream
@@ -20,17 +19,14 @@ from lb.http2 import grpc
 from lb.model import Buffer
 from lb.proxy.backends.connection import BackendStream
 from lb.proxy.bodies.buffer_store import BufferStore, ByteCounts
-from lb.proxy.bodies.filters import ResponseFilter
+from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.clients.client import Client
-from lb.proxy.route_context import WRITE_HIGH
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
+from lb.proxy.worker_state import WRITE_HIGH
 
 
 def maybe_buffer_request(
-    exchange: ExchangeInterface, body: RequestBody, head: RequestHead, limits: Buffer
+    exchange: FilterExchange, body: RequestBody, head: RequestHead, limits: Buffer
 ) -> RequestBody:
     """
     Return a buffered replacement for `body`, or `body` itself if buffering does not apply.
@@ -56,7 +52,7 @@ def maybe_buffer_request(
 
 
 def create_buffer_store(
-    exchange: ExchangeInterface,
+    exchange: FilterExchange,
     limits: Buffer,
     memory: int,
     on_progress: Callable[[], None],
@@ -85,7 +81,7 @@ class BufferedBody(RequestBody):
 
     collect_all = True
 
-    def __init__(self, exchange: ExchangeInterface, head: RequestHead, store: BufferStore) -> None:
+    def __init__(self, exchange: FilterExchange, head: RequestHead, store: BufferStore) -> None:
         super().__init__(head.fields, exchange.worker)
         self.collecting = True
         self._exchange = exchange
@@ -152,7 +148,7 @@ class BufferedResponse(ResponseFilter):
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
 
-    def __init__(self, exchange: ExchangeInterface, client: Client, limits: Buffer) -> None:
+    def __init__(self, exchange: FilterExchange, client: Client, limits: Buffer) -> None:
         self._exchange = exchange
         self._client = client
         self._limits = limits

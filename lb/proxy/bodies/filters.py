@@ -2,24 +2,23 @@
 The response pipeline: a chain of stages between backend and client, which is usually empty.
 
 The order is cache, plugins, response buffering. A tunnel is the only stage in its chain. Backend
-events go to the first stage. Each stage passes them to the one `next_filter` it, possibly modified
+events go to the first stage. Each stage passes them to its `next_filter`, possibly modified
 or delayed, and the last passes them to the exchange, which sends them to the client.
 
 The chain is the only record of what needs to inspect a body. If it is empty, the body can be
-spliced, so a stage that is finished removes itself with `ExchangeInterface.remove_filter`.
+spliced, so a stage that is finished removes itself with `FilterExchange.remove_filter`.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from abc import abstractmethod
 
 from lb.balance.retry import Failure
 from lb.http.local_reply import Reply
-from lb.http.message import ResponseHead
+from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
+from lb.proxy.backends.connection import BackendStream
+from lb.proxy.backends.endpoint import QueuedExchange
 
 
 class ResponseFilter:
@@ -27,9 +26,7 @@ class ResponseFilter:
 
     __slots__ = ("next_filter",)
 
-    next_filter: (
-        ResponseFilter | ExchangeInterface
-    )  # the next stage towards the client, set by `ExchangeInterface.set_filters`
+    next_filter: ResponseFilter | FilterExchange  # the next stage towards the client
 
     # Events from the backend.
 
@@ -79,3 +76,128 @@ class ResponseFilter:
 
     def close(self) -> None:
         """Release all resources at the end of the exchange, whether or not it completed."""
+
+
+class FilterExchange(QueuedExchange):
+    """An in-flight request, as seen by response filters, the cache and static files."""
+
+    __slots__ = ("coalesced_waits", "filters", "first_miss_at")
+
+    filters: tuple[ResponseFilter, ...]  # the response filter chain, in order
+    # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
+    first_miss_at: float
+    coalesced_waits: int
+
+    # The response filter chain, and the methods that its last stage calls.
+
+    def set_filters(self, *filters: ResponseFilter) -> None:
+        """Replace the filter chain with `filters`, in that order."""
+        downstream: ResponseFilter | FilterExchange = self
+        for stage in reversed(filters):
+            stage.next_filter = downstream
+            downstream = stage
+        self.filters = filters
+
+    def prepend_filter(self, stage: ResponseFilter) -> None:
+        """Insert `stage` at the start of the filter chain."""
+        stage.next_filter = self.filters[0] if self.filters else self
+        self.filters = (stage, *self.filters)
+
+    def remove_filter(self, stage: ResponseFilter) -> None:
+        """Remove `stage` from the filter chain."""
+        filters = self.filters
+        if len(filters) == 1 and filters[0] is stage:  # Fast path for the common case.
+            self.filters = ()
+        else:
+            self.set_filters(*[each for each in filters if each is not stage])
+
+    @abstractmethod
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
+        """Send the response headers to the client, along with the body data in `payload`."""
+
+    @abstractmethod
+    def send_data(self, payload: BytesLike) -> None:
+        """Send more of the response body to the client."""
+
+    @abstractmethod
+    def send_end(self, now: float) -> None:
+        """End the response and finish the request."""
+
+    @abstractmethod
+    def send_reply(self, reply: Reply) -> None:
+        """Send a local reply to the client and finish the request."""
+
+    @abstractmethod
+    def fail_attempt(self, failure: Failure, detail: str) -> None:
+        """After a failed attempt, retry, send an error, or abort a response that has started."""
+
+    @abstractmethod
+    def pause_backend(self) -> None:
+        """Stop reading the response from the backend."""
+
+    @abstractmethod
+    def resume_backend(self) -> None:
+        """Resume reading the response from the backend."""
+
+    @abstractmethod
+    def discard_response(self, now: float) -> None:
+        """Discard the rest of the response. Outlier detection considers only its status."""
+
+    @abstractmethod
+    def on_buffer_progress(self) -> None:
+        """Continue after request body data was written to or read from the disk buffer."""
+
+    # Used by the cache and by static files, which stand in for a backend: see `LocalOrigin`.
+
+    @property
+    @abstractmethod
+    def is_finished(self) -> bool:
+        """Whether the request has finished."""
+
+    @property
+    @abstractmethod
+    def has_upstream(self) -> bool:
+        """Whether the request has an upstream."""
+
+    @abstractmethod
+    def respond(self, reply: Reply) -> None:
+        """Send a local reply through the response stages, which ends the request."""
+
+    @abstractmethod
+    def serve_locally(self, origin: BackendStream) -> None:
+        """Serve the request from a local origin instead of a backend."""
+
+    @abstractmethod
+    def try_cache_or_proxy(self, now: float) -> None:
+        """Continue with the cache lookup, after a static file miss or a coalesced wait."""
+
+    @property
+    @abstractmethod
+    def has_connection_auth(self) -> bool:
+        """Whether the client's connection is authenticated with NTLM or Negotiate."""
+
+    @property
+    @abstractmethod
+    def outgoing_head(self) -> RequestHead:
+        """The request line and headers to forward, including changes made by plugins."""
+
+    @abstractmethod
+    def forwarded_head(self) -> RequestHead:
+        """Return `outgoing_head` with the headers that the upstream's settings add."""
+
+    @abstractmethod
+    def forwarded_host(self) -> bytes:
+        """Return the Host that a backend would get, or b"" if it is the backend's own address."""
+
+    @abstractmethod
+    def forwarded_header_lines(self) -> bytes:
+        """Return all header lines that a backend would get, except X-Request-ID."""
+
+    @property
+    @abstractmethod
+    def has_body_or_upgrade(self) -> bool:
+        """Whether the request has a body or asks for a protocol upgrade."""
+
+    @abstractmethod
+    def replace_request_head(self, head: RequestHead) -> None:
+        """Replace the request line and headers. No body data may have been forwarded yet."""

@@ -12,7 +12,7 @@ from lb.http2.sender import OBJECT_BYTES
 
 if TYPE_CHECKING:
     from lb.proxy.backends.connection import BackendStream
-    from lb.proxy.route_context import WorkerState
+    from lb.proxy.worker_state import WorkerState
 
 COLLECT_TIMEOUT_S: Final = 5.0  # maximum wait for a chunked body to complete
 # Bytes retained per body once the worker's memory budget is used up: a form, but not a file.

@@ -17,12 +17,11 @@ from typing import TYPE_CHECKING, Final
 from lb.http.local_reply import Reply
 from lb.http.websocket import GOING_AWAY, FrameTracker
 from lb.http1.framing import BytesLike
-from lb.proxy.bodies.filters import ResponseFilter
+from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     from lb.proxy.backends.connection import BackendStream
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 KEEPALIVE_IDLE_S: Final = 60
 KEEPALIVE_INTERVAL_S: Final = 10
@@ -42,7 +41,7 @@ class Tunnel(ResponseFilter):
     )  # fmt: skip
     __deletable__ = ("_backend", "_exchange")  # For mypyc.
 
-    def __init__(self, exchange: ExchangeInterface, backend: BackendStream, now: float) -> None:
+    def __init__(self, exchange: FilterExchange, backend: BackendStream, now: float) -> None:
         self._exchange, self._backend = exchange, backend
         self._idle_s = exchange.tunnel_timeout_s
         self.deadline = now + self._idle_s

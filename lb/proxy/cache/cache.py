@@ -20,17 +20,18 @@ from lb.http.paths import normalise_path
 from lb.http.routing import normalise_host
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Table
+from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry, IdentityKey
 from lb.proxy.cache.fill import CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
+from lb.proxy.route_context import CacheHook
 from lb.telemetry.local_counters import SlotCache
 
 if TYPE_CHECKING:
     from lb.model import Route
     from lb.model import RouteCache as Settings
-    from lb.proxy.exchange_interface import ExchangeInterface
     from lb.proxy.plugins.chain import PluginChain
     from lb.telemetry.metrics import MetricsWriter
 
@@ -95,9 +96,7 @@ class WorkerCache:
         view[self._evicted] += store.evicted
         store.evicted = 0
 
-    def lookup_for_route(
-        self, route: Route, upstream: str, chain: PluginChain | None
-    ) -> Callable[[ExchangeInterface, float], bool] | None:
+    def lookup_for_route(self, route: Route, upstream: str, chain: PluginChain | None) -> CacheHook | None:
         """Return the cache lookup function for a route, or None if the route has no cache."""
         if route.cache is None:
             return None
@@ -175,7 +174,7 @@ class CacheView:
         self._route = route
         self._upstream = upstream
 
-    def try_serve(self, exchange: ExchangeInterface, now: float) -> bool:
+    def try_serve(self, exchange: FilterExchange, now: float) -> bool:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
         head = exchange.forwarded_head()
         request = self.shared.parse_request(exchange.head.fields.block, head.fields.forwarded)
@@ -206,12 +205,12 @@ class CacheView:
             entry = None
         return self._handle_miss(exchange, key, identity, request, entry, now)
 
-    def record_status(self, exchange: ExchangeInterface, result: str) -> None:
+    def record_status(self, exchange: FilterExchange, result: str) -> None:
         """Record the request's cache status, such as "hit", for the access log and metrics."""
         exchange.cache = result
         self._view[self._counters[result]] += 1
 
-    def _serve_entry(self, exchange: ExchangeInterface, entry: CacheEntry, status: str) -> None:
+    def _serve_entry(self, exchange: FilterExchange, entry: CacheEntry, status: str) -> None:
         self.record_status(exchange, status)
         entry.used = True
         exchange.backend_key = ""  # Clear any value that the static file lookup has set.
@@ -221,7 +220,7 @@ class CacheView:
 
     def _handle_miss(
         self,
-        exchange: ExchangeInterface,
+        exchange: FilterExchange,
         key: CacheKey,
         identity: IdentityKey,
         request: CacheRequest,
@@ -283,7 +282,7 @@ class CacheView:
         self.shared.store.release_slot(slot)
 
 
-def _identity_key(exchange: ExchangeInterface, request: CacheRequest, head: RequestHead) -> IdentityKey:
+def _identity_key(exchange: FilterExchange, request: CacheRequest, head: RequestHead) -> IdentityKey:
     """
     Return the request's identity (see `IdentityKey`). Credentials count even if a plugin strips
     them.

@@ -11,14 +11,14 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
+from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.entry import CacheEntry, IdentityKey
-from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
 # Fetches that one request may wait for. If the first is for another variant, is purged, or loses
@@ -53,18 +53,18 @@ class Waiter(LocalOrigin):
     __slots__ = ("_exchange", "_fetch", "deadline", "identity", "lines")
 
     def __init__(
-        self, exchange: ExchangeInterface, fetch: PendingFetch, identity: IdentityKey, lines: bytes
+        self, exchange: FilterExchange, fetch: PendingFetch, identity: IdentityKey, lines: bytes
     ) -> None:
         super().__init__()
-        self._exchange: ExchangeInterface | None = exchange
+        self._exchange: FilterExchange | None = exchange
         self._fetch = fetch
         self.identity = identity
         self.lines = lines
-        self.deadline = NEVER
+        self.deadline = exchange.first_miss_at + WAIT_S_MAX
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -72,7 +72,6 @@ class Waiter(LocalOrigin):
         now: float,
     ) -> None:
         self._fetch.waiting[self] = None
-        self.deadline = exchange.first_miss_at + WAIT_S_MAX
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:

@@ -16,12 +16,12 @@ from lb.http.conditional import OK, Conditions, derive_response_head, evaluate_c
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
 from lb.http1.framing import BytesLike, LengthBody
+from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 
 if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.cache.store import CacheSlot, CacheStore
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 CHUNK_BYTES: Final = 64 * 1024  # body bytes that are sent to a client at a time
 # largest request header block to memoise; most browsers send less
@@ -158,7 +158,7 @@ class CacheEntry(LocalOrigin):
             self._age, self._via = age, via
         return head
 
-    def select_response(self, exchange: ExchangeInterface, request: RequestHead, now: float) -> ResponseRange:
+    def select_response(self, exchange: BackendExchange, request: RequestHead, now: float) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
         full, block = self.build_head(exchange.worker.via, now), request.fields.forwarded
         memo = self._memo
@@ -189,7 +189,7 @@ class CacheEntry(LocalOrigin):
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -213,10 +213,10 @@ class EntryReader:
     __slots__ = ("_at", "_end", "_entry", "_exchange", "_store", "done")
 
     def __init__(
-        self, store: CacheStore, exchange: ExchangeInterface, entry: CacheEntry, at: int, end: int
+        self, store: CacheStore, exchange: BackendExchange, entry: CacheEntry, at: int, end: int
     ) -> None:
         self._store = store
-        self._exchange: ExchangeInterface | None = exchange
+        self._exchange: BackendExchange | None = exchange
         self._entry: CacheEntry | None = entry
         self._at = at
         self._end = end
@@ -270,11 +270,11 @@ class CachedBodyStream(LocalOrigin):
         self._store = store
         self._paused = False
         self._reader: EntryReader | None = None
-        self._exchange: ExchangeInterface | None = None
+        self._exchange: BackendExchange | None = None
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,

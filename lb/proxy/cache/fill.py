@@ -25,7 +25,7 @@ from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.framing import BodyReader, BytesLike, LengthBody
 from lb.http1.parser import modify_request
-from lb.proxy.bodies.filters import ResponseFilter
+from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader, IdentityKey
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from lb.proxy.cache.cache import CacheView
     from lb.proxy.cache.coalescing import PendingFetch
     from lb.proxy.cache.store import CacheSlot
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
 CACHE_FULL: Final = "cache.memory is full"
@@ -94,7 +93,7 @@ class CacheFill(ResponseFilter):
     def __init__(
         self,
         cache: CacheView,
-        exchange: ExchangeInterface,
+        exchange: FilterExchange,
         slot: CacheSlot,
         fetch: PendingFetch | None,
         identity: IdentityKey,
@@ -481,7 +480,7 @@ class WriteInvalidator(ResponseFilter):
     __slots__ = ("_cache", "_exchange")
     __deletable__ = ("_exchange",)  # For mypyc.
 
-    def __init__(self, cache: CacheView, exchange: ExchangeInterface) -> None:
+    def __init__(self, cache: CacheView, exchange: FilterExchange) -> None:
         self._cache = cache
         self._exchange = exchange
 

@@ -10,7 +10,7 @@ from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
 
 if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
+    from lb.proxy.exchange_interface import ClientExchange
 
 BLOCKED: Final = "denied"  # the outcome in the access log
 BLOCKED_MESSAGE: Final = "this client address is temporarily blocked"
@@ -24,7 +24,7 @@ class BlockableClient(Protocol):
         """The client's address."""
 
     @property
-    def exchanges(self) -> Sequence[ExchangeInterface]:
+    def exchanges(self) -> Sequence[ClientExchange]:
         """The in-flight requests on this connection."""
 
     def kill(self, outcome: str) -> None:

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from lb.proxy.clients.http1 import ClientConnection
     from lb.proxy.clients.http2 import Http2Connection
     from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
-    from lb.proxy.exchange_interface import ExchangeInterface
-    from lb.proxy.route_context import WorkerState
+    from lb.proxy.exchange_interface import ClientExchange
     from lb.proxy.sockets.tls_contexts import ServerTls
+    from lb.proxy.worker_state import WorkerState
 
 BODY_PAUSE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
 RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate`
@@ -96,7 +96,7 @@ class Client(ABC):
 
     listener: Listener  # A reload may replace it between two requests.
     info: ClientInfo  # the connection's peer, regardless of forwarding headers
-    exchange: ExchangeInterface | None
+    exchange: ClientExchange | None
     write_paused: bool  # Writing is paused because the client reads too slowly.
     pinned: PinnedConnections | None  # backend connections on which this client has authenticated
     deadline: float
@@ -232,7 +232,7 @@ class Client(ABC):
         self._rate_deadline = min(earned, monotonic() + RATE_GRACE_S)
         self.deadline = min(self.deadline, self._rate_deadline)
 
-    def fail_slow_body(self, exchange: ExchangeInterface, now: float) -> None:
+    def fail_slow_body(self, exchange: ClientExchange, now: float) -> None:
         """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
         if now >= self._rate_deadline:
             self.count_limit_hit("body_rate")

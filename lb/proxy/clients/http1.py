@@ -62,8 +62,7 @@ from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionLimits
 from lb.proxy.clients.head_reader import HeadFirstReader
-from lb.proxy.exchange_interface import ExchangeInterface
-from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
+from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.send_progress import (
     FIRST_CHECK_S,
@@ -74,6 +73,7 @@ from lb.proxy.sockets.send_progress import (
     unacked_bytes,
 )
 from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
 REQUESTS_MAX: Final = 1000  # per connection
@@ -187,7 +187,7 @@ class ClientConnection(Client):
         return peer_address(self._transport) if connected else UNKNOWN_ADDRESS
 
     @property
-    def exchanges(self) -> tuple[ExchangeInterface, ...]:
+    def exchanges(self) -> tuple[ClientExchange, ...]:
         """The in-flight request, if there is one."""
         return () if self.exchange is None else (self.exchange,)
 

@@ -40,15 +40,15 @@ from lb.proxy.clients.addresses import build_proxy_header
 from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionLimits
 from lb.proxy.clients.http2_memory import ClientAccount
 from lb.proxy.clients.http2_stream import Http2Stream
-from lb.proxy.route_context import WRITE_HIGH, WRITE_LOW
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket, HttpFields
 from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
+from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.clients.client import Server
     from lb.proxy.clients.http1 import ClientConnection
-    from lb.proxy.exchange_interface import ExchangeInterface
+    from lb.proxy.exchange_interface import ClientExchange
 
 STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
@@ -186,7 +186,7 @@ class Http2Connection(Http2Socket):
         return self.info.address
 
     @property
-    def exchanges(self) -> tuple[ExchangeInterface, ...]:
+    def exchanges(self) -> tuple[ClientExchange, ...]:
         """The client's in-flight exchanges."""
         return tuple(each.exchange for each in self.streams.values() if each.exchange is not None)
 

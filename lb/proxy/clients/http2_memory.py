@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from lb.http2.budget import MemoryAccount
-from lb.proxy.route_context import WRITE_HIGH
+from lb.proxy.worker_state import WRITE_HIGH
 
 if TYPE_CHECKING:
     from lb.proxy.clients.http2 import Http2Connection

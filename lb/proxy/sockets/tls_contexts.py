@@ -24,8 +24,8 @@ from lb.model import CertificateRef, Listener, ListenerTls
 from lb.net.tls import ALPN, HTTP2, format_subject_dn, load_cert_and_key, new_context
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
-from lb.proxy.route_context import WorkerState
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
+from lb.proxy.worker_state import WorkerState
 from lb.telemetry.local_counters import SlotCache
 
 log = logging.getLogger(__name__)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import LengthBody
+from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.splice_upload import socket_fd
 from lb.proxy.static.io_threads import DiskThreads, OpenFile, read_nowait
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     import asyncio
 
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 PIECE_BYTES: Final = 128 * 1024  # size of one copied piece
 SENDFILE_BYTES: Final = 1024**2  # maximum for one sendfile(2) call
@@ -50,14 +50,14 @@ class FileOrigin(LocalOrigin):
         self._head = head
         self._at, self._end = start, end
         self._loop = disk.loop
-        self._exchange: ExchangeInterface | None = None
+        self._exchange: BackendExchange | None = None
         self._paused = False
         self._busy = False  # A callback from a thread or the event loop is pending.
         self._socket = -1  # a duplicate of the client's socket, while waiting for writability
 
     def send_request(
         self,
-        exchange: ExchangeInterface,
+        exchange: BackendExchange,
         head: RequestHead,
         host: bytes,
         via: bytes,
@@ -75,7 +75,7 @@ class FileOrigin(LocalOrigin):
         self._paused = False
         self._send_more()
 
-    def release(self, exchange: ExchangeInterface, now: float) -> None:
+    def release(self, exchange: BackendExchange, now: float) -> None:
         self.close()
 
     def close(self) -> None:
@@ -104,7 +104,7 @@ class FileOrigin(LocalOrigin):
 
     # Copying.
 
-    def _copy_chunk(self, exchange: ExchangeInterface) -> None:
+    def _copy_chunk(self, exchange: BackendExchange) -> None:
         size, at, fd = min(PIECE_BYTES, self._end - self._at), self._at, self._file.fd
         data = read_nowait(fd, size, at)
         if data is not None:
@@ -119,7 +119,7 @@ class FileOrigin(LocalOrigin):
         self._busy = True
         self._disk.submit(lambda: os.pread(fd, size, at), on_read)
 
-    def _on_chunk_read(self, exchange: ExchangeInterface, data: bytes) -> None:
+    def _on_chunk_read(self, exchange: BackendExchange, data: bytes) -> None:
         if not data:
             self._fail_response(exchange)
             return
@@ -132,7 +132,7 @@ class FileOrigin(LocalOrigin):
 
     # sendfile(2).
 
-    def _send_with_sendfile(self, exchange: ExchangeInterface, client: asyncio.Transport) -> None:
+    def _send_with_sendfile(self, exchange: BackendExchange, client: asyncio.Transport) -> None:
         for _ in range(ROUNDS_MAX):
             size = min(SENDFILE_BYTES, self._end - self._at)
             if not self._is_in_page_cache(size):
@@ -149,7 +149,7 @@ class FileOrigin(LocalOrigin):
                 return
         self._schedule_send()
 
-    def _call_sendfile(self, exchange: ExchangeInterface, client: asyncio.Transport, size: int) -> int:
+    def _call_sendfile(self, exchange: BackendExchange, client: asyncio.Transport, size: int) -> int:
         """Call sendfile(2). Return the bytes sent, or -1 after a failure or fallback to copying."""
         try:
             sent = os.sendfile(socket_fd(client), self._file.fd, self._at, size)
@@ -197,7 +197,7 @@ class FileOrigin(LocalOrigin):
         self._busy = True
         self._disk.submit(read, on_done)
 
-    def _wait_writable(self, exchange: ExchangeInterface, client: asyncio.Transport) -> None:
+    def _wait_writable(self, exchange: BackendExchange, client: asyncio.Transport) -> None:
         """Send whenever the socket is writable, pausing the protocol as its transport would."""
         protocol = client.get_protocol()
 
@@ -238,5 +238,5 @@ class FileOrigin(LocalOrigin):
         if exchange is not None:  # Otherwise the exchange ended during the last write.
             exchange.on_response_end(monotonic(), reusable=True)
 
-    def _fail_response(self, exchange: ExchangeInterface) -> None:
+    def _fail_response(self, exchange: BackendExchange) -> None:
         exchange.end_early(Reply(500, "our_error", "the file is unreadable or was truncated"))

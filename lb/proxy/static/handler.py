@@ -33,6 +33,7 @@ from lb.http.static_paths import (
     resolve_file_name,
 )
 from lb.http1.framing import LengthBody
+from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
     ENTRIES_MAX,
     CachedFile,
@@ -46,7 +47,6 @@ from lb.proxy.static.file_origin import FileOrigin
 
 if TYPE_CHECKING:
     from lb.model import Route
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 _NOT_FOUND: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
@@ -83,7 +83,7 @@ class StaticHandler:
         self._fallback = cache.settings.missing
         self._names: dict[bytes, str] = {}  # file names cached by request target
 
-    def try_serve(self, exchange: ExchangeInterface, target: bytes) -> bool:
+    def try_serve(self, exchange: FilterExchange, target: bytes) -> bool:
         """Respond now or later. Return False if the request should go to the upstream."""
         if exchange.method not in (b"GET", b"HEAD"):
             if exchange.has_upstream:
@@ -104,12 +104,12 @@ class StaticHandler:
             return self._handle_missing(exchange)
         return self._serve_file(exchange, target, name, fallback=False)
 
-    def _send_reply(self, exchange: ExchangeInterface, reply: Reply) -> None:
+    def _send_reply(self, exchange: FilterExchange, reply: Reply) -> None:
         """Send a response that has no file."""
         self._cache.responses[reply.status // 100] += 1
         exchange.respond(reply)
 
-    def _serve_file(self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool) -> bool:
+    def _serve_file(self, exchange: FilterExchange, target: bytes, name: str, *, fallback: bool) -> bool:
         now = monotonic()
         found = self._cache.get_cached(name, now)
         if isinstance(found, CachedFile) and self._send_file(exchange, found, now):
@@ -119,9 +119,7 @@ class StaticHandler:
         self._look_up_on_disk(exchange, target, name, fallback=fallback)
         return True
 
-    def _look_up_on_disk(
-        self, exchange: ExchangeInterface, target: bytes, name: str, *, fallback: bool
-    ) -> None:
+    def _look_up_on_disk(self, exchange: FilterExchange, target: bytes, name: str, *, fallback: bool) -> None:
         """Look up the file in a disk thread, then respond."""
 
         def on_done(result: LookupResult | OSError) -> None:
@@ -134,7 +132,7 @@ class StaticHandler:
             self._send_reply(exchange, _BUSY)
 
     def _on_lookup_done(
-        self, exchange: ExchangeInterface, target: bytes, result: LookupResult | OSError, *, fallback: bool
+        self, exchange: FilterExchange, target: bytes, result: LookupResult | OSError, *, fallback: bool
     ) -> bool:
         """Respond with the result of a disk lookup. Return False to use the upstream."""
         match result:
@@ -159,7 +157,7 @@ class StaticHandler:
                 return self._handle_missing(exchange)
         return True
 
-    def _handle_missing(self, exchange: ExchangeInterface) -> bool:
+    def _handle_missing(self, exchange: FilterExchange) -> bool:
         """Respond for a missing file. Return False if the request should go to the upstream."""
         if exchange.has_upstream:
             return False
@@ -169,7 +167,7 @@ class StaticHandler:
         return True
 
     def _send_file(
-        self, exchange: ExchangeInterface, entry: CachedFile, now: float, *, fresh: bool = False
+        self, exchange: FilterExchange, entry: CachedFile, now: float, *, fresh: bool = False
     ) -> bool:
         """
         Send the best variant for Accept-Encoding. Return False if the cache entry is stale.
@@ -210,7 +208,7 @@ class StaticHandler:
         self._send_selection(exchange, variant, selection, now)
         return True
 
-    def _is_allowed(self, guards: FileGuards, exchange: ExchangeInterface, variant: Representation) -> bool:
+    def _is_allowed(self, guards: FileGuards, exchange: FilterExchange, variant: Representation) -> bool:
         """Whether this request may access the file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
@@ -232,7 +230,7 @@ class StaticHandler:
         return guard is None
 
     def _send_selection(
-        self, exchange: ExchangeInterface, variant: Representation, selection: Selection, now: float
+        self, exchange: FilterExchange, variant: Representation, selection: Selection, now: float
     ) -> None:
         """Send the response selected by the request's preconditions and Range header."""
         status, head, body = selection.status, variant.head, variant.body

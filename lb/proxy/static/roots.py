@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from lb.http.file_guards import GuardTable
 from lb.model import Files, Listener, Route, WorkerConfig
+from lb.proxy.route_context import StaticHook
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
 from lb.proxy.static.handler import StaticHandler
 from lb.telemetry.metrics import MetricsWriter
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ExchangeInterface
 
 FORMER_PRIVATE_MAX: Final = 64  # paths that only earlier configs listed; each costs a `stat`
 
@@ -48,9 +46,7 @@ class StaticRoots:
             cache.memory_max = MEMORY_BYTES_MAX // len(self._caches)
             cache.open_max = OPEN_MAX // len(self._caches)
 
-    def handler_for(
-        self, listener: str, route: Route | None
-    ) -> Callable[[ExchangeInterface, bytes], bool] | None:
+    def handler_for(self, listener: str, route: Route | None) -> StaticHook | None:
         """Return the static file handler for a route on a listener, or None if it has no files."""
         if route is None or route.files is None or self._guards is None:
             return None
