@@ -136,10 +136,10 @@ def carry(raw: list[bytes], kind: str) -> None:
     server.config.install(plans, {"app": (Endpoint("a", "127.0.0.1:2"),)}, {})
     asks, answers = map(Transport, socket.socketpair())
     pool: Any = next(iter(server.config.upstreams["app"]._endpoints.values())).pool
-    backends = [pool.make(DEFAULT_KEY) for _ in range(STREAMS if http2 else 1)]
+    backends = [pool.create_protocol(DEFAULT_KEY) for _ in range(STREAMS if http2 else 1)]
     for backend in backends:
         backend.connection_made(answers)
-        pool.put(backend, monotonic())
+        pool.release(backend, monotonic())
     client = connect(server, asks)
     if http2:
         client.data_received(raw.pop(0))

@@ -33,7 +33,7 @@ _BEGINS_WITH_TABLE = re.compile(r"(?:[ \t\n]|#[^\n]*)*(?:\[|\Z)")
 
 @dataclass(frozen=True, slots=True)
 class StoredRollout:
-    """A rollout's text. `instead_of` is the `shared_digest` the local config that it replaced."""
+    """A rollout's text. `replaced_digest` is the `shared_digest` of the local config that it replaced."""
 
     id: int
     name: str
@@ -63,7 +63,7 @@ class AppliedRollout:
     """
     The rollout that a config was loaded with, and how the local config file relates to it.
 
-    `instead_of` is the current `shared_digest` the local file. `differs` means that its shared
+    `instead_of` is the current `shared_digest` of the local file. `differs` means that its shared
     sections differ from the rollout. `strays` means that they differ and were also edited after the
     rollout.
     """

@@ -302,7 +302,7 @@ class UpstreamTls(Section):
         "api.internal",
     )
     cert: Annotated[str, FileName(allow_empty=True)] = setting(
-        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.net.tls"
+        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem"
     )
     key: Annotated[str, FileName(allow_empty=True)] = setting(
         "", "Private key of the client certificate (PEM file).", "lb.key"

@@ -602,7 +602,7 @@ def test_worker_snapshots_are_read_off_the_event_loop(
         return decode_snapshot(edition)
 
     for module in (actions, request_history):
-        monkeypatch.setattr(module, "serving_of", read)
+        monkeypatch.setattr(module, "decode_snapshot", read)
     office.instance.remembered.append(exchange(4, "/x", 502, "backend_reset", id="1-1"))
 
     assert office.get("/v1/requests/1-1").status == 200

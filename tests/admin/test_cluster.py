@@ -54,7 +54,7 @@ def test_one_member_reports_the_problems_of_the_others(office: AdminHarness) -> 
         group.add_fake_member(name)
         group.members[-1] = replace(group.members[-1], alarms=alarms)
     group.members[0] = replace(group.members[0], alarms={"log-lost": "its own"})
-    group.more = {"outsiders": {"d": "it was removed"}}
+    group.more = {"non_members": {"d": "it was removed"}}
 
     shown = run("status", office=office).stdout
     of_group = run("cluster", "status", office=office).stdout

@@ -149,10 +149,10 @@ def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
-    "POST /v1/explain": "lb.admin.actions:explain",
-    "GET /v1/cluster/backup": "office:to_plain",
-    "POST /v1/cluster/restore": "lb.admin.cluster:registry_from_plain",
-    "GET /metrics": "lb.admin.metrics:gauges",
+    "POST /v1/explain": "lb.admin.actions:explain_request",
+    "GET /v1/cluster/backup": "admin_harness:to_dict",
+    "POST /v1/cluster/restore": "lb.admin.cluster:registry_from_dict",
+    "GET /metrics": "lb.admin.metrics:controller_metrics",
 }
 
 

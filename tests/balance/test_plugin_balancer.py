@@ -112,6 +112,6 @@ def test_policy_cannot_pick_an_already_tried_backend() -> None:
 def test_policy_state_survives_a_swap() -> None:
     before = make_balancer("own", SOME, random.Random(1), None, {"own": Last})
     after = make_balancer("own", SOME, random.Random(1), before, {"own": Last})
-    assert after._own.kept == 1  # type: ignore[attr-defined]
+    assert after._delegate.kept == 1  # type: ignore[attr-defined]
     other = make_balancer("own", SOME, random.Random(1), after, {"own": Stubborn})
-    assert other._own.kept == 0  # type: ignore[attr-defined]
+    assert other._delegate.kept == 0  # type: ignore[attr-defined]

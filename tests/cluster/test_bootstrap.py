@@ -38,7 +38,7 @@ async def forming(
     async def ask(address: str) -> WhoReply | None:
         return answers.get(address)
 
-    cast(Any, group.bootstrap).ask = ask
+    cast(Any, group.bootstrap).query_instance = ask
     try:
         yield group, group.bootstrap
     finally:

@@ -213,7 +213,7 @@ def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
     assert other is not None
     assert one.thumbprint != other.thumbprint
     assert (tmp_path / "one/account.secret").stat().st_mode & 0o777 == 0o600
-    acme_account_for.__globals__["_own_seed"].cache_clear()
+    acme_account_for.__globals__["_load_or_create_seed"].cache_clear()
     assert acme_account_for(config("one")) == one
     assert acme_account_for(Config()) is None
 

@@ -42,16 +42,16 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
     controller._targets = ProbeTargets()
-    controller._prober = SimpleNamespace(update=update, verdicts={})
-    controller._ejections = SimpleNamespace(backends_changed=list, ejections={})
+    controller._prober = SimpleNamespace(update=update, health={})
+    controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
     controller._admins = SimpleNamespace(current=())
     controller._overrides = BackendOverrides(lambda: None)
-    controller._isolation = SimpleNamespace(why="")
+    controller._isolation = SimpleNamespace(reason="")
     registry = Registry("x", upstreams={"app": UpstreamEntry(0)})
-    controller._group = SimpleNamespace(registry=registry, instances=1)
+    controller._cluster = SimpleNamespace(registry=registry, connected_instances=1)
     controller._sources_to_publish()
     put = PutBackend(upstream="app", by=Actor(), at=1.0, key="10.0.0.1:80", fields=BackendFields())
-    controller._group.registry, _ = apply(registry, put)
+    controller._cluster.registry, _ = apply(registry, put)
     controller._sources_to_publish()
 
     assert probed == ["10.0.0.1:80"]
@@ -65,7 +65,7 @@ async def test_reload_ends_even_after_an_internal_error() -> None:
         raise KeyError("a bug")
 
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._supervisor = SimpleNamespace(reloading=list, reloaded=told.append)
+    controller._supervisor = SimpleNamespace(notify_reloading=list, notify_reloaded=told.append)
     controller._reloader = SimpleNamespace(reload=reload)
     with pytest.raises(KeyError):
         await controller.reload(Actor(), dry_run=False, force=False)
@@ -76,7 +76,7 @@ async def test_reload_ends_even_after_an_internal_error() -> None:
 async def test_uptime_is_correct_after_the_clock_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a machine without a clock battery reported fifty years of uptime."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._loop, controller._began = SimpleNamespace(time=lambda: 50.0), 20.0
+    controller._loop, controller._start_time = SimpleNamespace(time=lambda: 50.0), 20.0
     for now in (1_000.0, 1_764_000_000.0):
         monkeypatch.setattr("lb.control.controller.wall_time", lambda now=now: now)
         assert controller._started_at() == now - 30.0
@@ -86,15 +86,15 @@ async def test_counter_threads_do_not_modify_snapshot_sources() -> None:
     """Regression: after an upgrade, each thread imported health results and could lose others."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._active = SimpleNamespace(loaded=SimpleNamespace(config=Config()))
-    controller._group = SimpleNamespace(registry=Registry("x"))
+    controller._cluster = SimpleNamespace(registry=Registry("x"))
     found: list[float] = []
 
     async def work() -> None:
         controller._supervisor.on_metrics({"slots": [-1]}, [create_memory()])
-        reading = await asyncio.to_thread(controller._supervisor.reading().new_snapshot)
+        reading = await asyncio.to_thread(controller._supervisor.read_counters().new_snapshot)
         found.append(reading.total("lb_requests_total"))
 
-    controller._work = work
+    controller._run = work
     ours, theirs = make_channel()
     with ours:
         await controller.main(theirs.detach())
@@ -113,9 +113,9 @@ async def test_closed_controller_builds_no_worker_snapshot() -> None:
 
     publisher = SnapshotPublisher(SnapshotBuilder("a", "lb"), sources, save=print)
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._begun = True
+    controller._started = True
     controller._publisher = publisher
-    controller._group = SimpleNamespace(hand_over=late)
+    controller._cluster = SimpleNamespace(transfer_leadership=late)
     controller._closers = [late]
     controller._links = controller._supervisor = SimpleNamespace(close=list)
     await controller._close()

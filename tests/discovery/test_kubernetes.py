@@ -104,15 +104,15 @@ async def test_change_is_reported_once_and_immediately(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):
-        assert (await anext(answers)).answers == ("10.0.0.1:80",)
+        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
         api.tell("MODIFIED", slice_of("a", "10.0.0.1", "10.0.0.2", ready=True, version="8"))
-        assert (await anext(answers)).answers == ("10.0.0.1:80", "10.0.0.2:80")
+        assert (await anext(answers)).addresses == ("10.0.0.1:80", "10.0.0.2:80")
         api.tell("MODIFIED", slice_of("a", "10.0.0.2", "10.0.0.1", version="9"))  # No change.
         api.tell("ADDED", slice_of("b", "10.0.0.3"))
-        assert len((await anext(answers)).answers) == 3
+        assert len((await anext(answers)).addresses) == 3
         api.tell("DELETED", slice_of("b"))
         api.tell("MODIFIED", slice_of("a"))
-        assert (await anext(answers)).answers == ()
+        assert (await anext(answers)).addresses == ()
 
     listed, watched = api.asked
     assert listed["path"] == "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
@@ -139,7 +139,7 @@ async def test_state_is_listed_again_however_a_watch_ends(
             case _:  # Deleted and recreated.
                 api.tell("DELETED", slice_of("a"))
 
-        assert (await anext(answers)).answers == ("10.0.0.9:80",)
+        assert (await anext(answers)).addresses == ("10.0.0.9:80",)
         assert api.lists >= 2
 
 
@@ -225,9 +225,9 @@ async def test_a_malformed_slice_is_skipped_in_a_list_and_in_a_watch(
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):
         api.slices.insert(0, slice_of("b", "10.0.0.9") | bad)
-        assert (await anext(answers)).answers == ("10.0.0.1:80",)
+        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
         api.tell("MODIFIED", api.slices[0])
         api.events.put_nowait(b"[]\n")
         api.tell("MODIFIED", slice_of("a", "10.0.0.2"))
-        assert (await anext(answers)).answers == ("10.0.0.2:80",)
+        assert (await anext(answers)).addresses == ("10.0.0.2:80",)
         assert api.lists == 1

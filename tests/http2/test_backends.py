@@ -464,7 +464,7 @@ def test_unread_upload_is_reset_after_the_response() -> None:
         assert isinstance(pool, Http2Pool)
         (connection,) = until(lambda: pool._connections, "a connection")
         (upload,) = until(lambda: tuple(connection.streams.values()), "an upload")
-        until(lambda: upload._whole, "its end")
+        until(lambda: upload._request_done, "its end")
         answers.set()
         assert client.wait(stream).body == b"ok"
         assert upload.deadline < NEVER

@@ -267,9 +267,9 @@ async def test_slow_verification_returns_503_and_a_retry_succeeds(monkeypatch: p
     bench, gate = FakeContext(), threading.Event()
     plugin = made(bench, users={"alice": bcrypted("x")}, max_concurrent=1)
     module = sys.modules[type(plugin).__module__]
-    matches = module._matches
+    matches = module._verify_password
     monkeypatch.setattr(module, "WAIT_S", 0.05)
-    monkeypatch.setattr(module, "_matches", lambda *what: gate.wait(20) and matches(*what))
+    monkeypatch.setattr(module, "_verify_password", lambda *what: gate.wait(20) and matches(*what))
     requests = [f"GET /\nAuthorization: {field('alice', password)}" for password in "abcx"]
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))

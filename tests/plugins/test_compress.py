@@ -356,7 +356,7 @@ async def test_responses_over_the_concurrency_limit_are_not_compressed() -> None
 
 def test_lookup_caches_are_bounded() -> None:
     plugin: Any = made()
-    most = plugin.start.__globals__["KNOWN_MAX"]
+    most = plugin.start.__globals__["CACHE_SIZE"]
     for number in range(most + 10):
         got(f"gzip, x{number}", f"200 OK\nContent-Type: text/{number}", plugin=plugin)
     got("gzip, " + "x" * 1000, plugin=plugin)

@@ -69,7 +69,7 @@ def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, 
     holding = [(net.prefixlen, not allowed) for net, allowed in rules if address in net]
     expected = not max(holding)[1] if holding else otherwise
 
-    spans = [module.span_of(str(net), allowed) for net, allowed in rules]
+    spans = [module.cidr_to_span(str(net), allowed) for net, allowed in rules]
     starts, statuses = module.flatten_spans(spans, otherwise=otherwise)
     assert starts == sorted(set(starts))
     found = statuses[sum(start <= int(address) for start in starts) - 1]
@@ -82,10 +82,10 @@ def test_addresses_convert_to_integers(address: IPv4Address | IPv6Address) -> No
     module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     mapped = getattr(address, "ipv4_mapped", None)
     if address.version == 4:
-        assert module.number_of(str(address)) == int(address)
-        assert module.number_of(f"::ffff:{address}") == int(address)
+        assert module.ip_to_int(str(address)) == int(address)
+        assert module.ip_to_int(f"::ffff:{address}") == int(address)
     elif mapped is None:
-        assert module.number_of(str(address)) == module.V6 + int(address)
+        assert module.ip_to_int(str(address)) == module.V6 + int(address)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         sent = call(made, head, backends=backends, upstream=f"u{upstream}").sent
         assert sent is not None
         assert sent.preferred == backends[1]
-        assert len(inside._known) <= 8
+        assert len(inside._by_token) <= 8
         assert len(inside._tokens) <= 8
 
 

@@ -32,7 +32,7 @@ async def serving(handler: Handler, tls: ssl.SSLContext | None = None) -> AsyncI
 def stop_plugin(plugin: Plugin[Any]) -> None:
     """Stop a plugin and assert that it closes its connections immediately."""
     plugin.stop()
-    session = plugin._web._session  # type: ignore[attr-defined]
+    session = plugin._http._session  # type: ignore[attr-defined]
     assert session is None or session.closed, "at once"
 
 

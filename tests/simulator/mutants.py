@@ -46,11 +46,11 @@ class Mutant:
 
 DURABLE, PROMISES = "committed is durable", "promises are durable"
 SAFETY, COMPLETE = "state machine safety", "leader completeness"
-LEADING = "lb.raft.leader:Leadership"
+LEADING = "lb.raft.leader:Leader"
 OUTBOX = "lb.raft.outbox:Outbox"
 LAST, HELD, LOST = "leases last", "locks last", "a lost lock stays lost"
-CLOCKS = "lb.registry.timers:LeaderClocks"
-CLOCK = "lb.registry.timers:Clock"
+CLOCKS = "lb.registry.timers:LeaderTimers"
+CLOCK = "lb.registry.timers:TimerSet"
 ROLLOUTS, ALL_OR_NONE, ITS_TIME = ("lb.registry.rollouts", "all or none", "a rollout has its time")
 STAYS = (SAFETY, COMPLETE, "log matching", DURABLE, CORE)
 
@@ -58,24 +58,24 @@ MUTANTS = (
     Mutant(
         "a leader counts itself before its own disk",
         f"{LEADING}.advance_commit",
-        (("ledger.log.stable", "ledger.log.last"),),
+        (("state.log.stable", "state.log.last"),),
         (DURABLE, SAFETY),
     ),
     Mutant(
         "a vote is not written down",
         f"{OUTBOX}._must_write",
-        (("(hard.term, hard.vote) != (asked.term, asked.vote)", "hard.term != asked.term"),),
+        (("(hard.term, hard.vote) != (submitted.term, submitted.vote)", "hard.term != submitted.term"),),
         (PROMISES, "one vote a term", "election safety"),
     ),
     Mutant(
         "term and vote in two writes",
-        f"{OUTBOX}._write",
+        f"{OUTBOX}._start_write",
         (
             (
-                "self._asked = hard",
-                "if hard.term != self._asked.term:\n"
+                "self._submitted = hard",
+                "if hard.term != self._submitted.term:\n"
                 "        changed = hard = HardState(hard.term, 0, hard.commit)\n"
-                "    self._asked = hard",
+                "    self._submitted = hard",
             ),
         ),
         (PROMISES, "one vote a term", "election safety"),
@@ -83,53 +83,58 @@ MUTANTS = (
     Mutant(
         "an acknowledgement leaves before the disk",
         f"{OUTBOX}._must_wait",
-        (("message.type in PROMISES", "message.type in PROMISES - {MessageType.APPEND_REPLY}"),),
+        (
+            (
+                "message.type in NEEDS_DURABILITY",
+                "message.type in NEEDS_DURABILITY - {MessageType.APPEND_REPLY}",
+            ),
+        ),
         (PROMISES, DURABLE),
     ),
     Mutant(
         "entries of older terms are committed by counting",
         f"{LEADING}.advance_commit",
-        ((" or ledger.log.term(index) != ledger.term", ""),),
+        ((" or state.log.term(index) != state.term", ""),),
         ("own term first", COMPLETE, SAFETY),
         first=9,
     ),
     Mutant(
         "every append cuts off what follows",
-        "lb.raft.follower:Following._new",
-        (("if not self._ledger.log.matches(entry.index, entry.term):", "if True:"),),
+        "lb.raft.follower:Follower._skip_existing_entries",
+        (("if not self._state.log.matches(entry.index, entry.term):", "if True:"),),
         (*STAYS, PROMISES, "nothing is forgotten", "liveness"),
     ),
     Mutant(
         "heartbeats commit unverified entries",
         f"{LEADING}._send_heartbeats",
-        (("min(progress.match, self._ledger.commit)", "self._ledger.commit"),),
+        (("min(progress.match, self._state.commit)", "self._state.commit"),),
         (SAFETY, CORE),
         (
-            ("lb.raft.follower:Following.heartbeat", "message.commit > ledger.log.last", "False"),
+            ("lb.raft.follower:Follower.handle_heartbeat", "message.commit > state.log.last", "False"),
             (
-                "lb.raft.follower:Following.heartbeat",
-                "ledger.commit_to(message.commit)",
-                "ledger.commit_to(min(message.commit, ledger.log.last))",
+                "lb.raft.follower:Follower.handle_heartbeat",
+                "state.commit_to(message.commit)",
+                "state.commit_to(min(message.commit, state.log.last))",
             ),
         ),
         first=41,
     ),
     Mutant(
         "any candidate gets the vote, however short its log",
-        "lb.raft.log:Log.as_complete_as",
+        "lb.raft.log:Log.is_up_to_date",
         (("return (term, index) >= (self.last_term, self.last)", "return True"),),
         STAYS,
         first=8,
     ),
     Mutant(
         "two votes in one term",
-        "lb.raft.node:Node._answer_vote",
-        (("may = free or", "may = True or"),),
+        "lb.raft.node:Node._handle_vote_request",
+        (("can_vote = free or", "can_vote = True or"),),
         ("one vote a term", "election safety", PROMISES, CORE),
         (
             (
-                "lb.raft.state:Ledger.give_vote",
-                'assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"',
+                "lb.raft.state:RaftState.vote_for",
+                'assert self.vote in (NO_MEMBER, to), "internal error: voted twice in one Raft term"',
                 "",
             ),
         ),
@@ -139,8 +144,8 @@ MUTANTS = (
         f"{LEADING}.advance_commit",
         (
             (
-                "index = reached(matches, ledger.members.in_force.voters)",
-                "index = sorted(matches.values())[-size(ledger.members.in_force.voters)]",
+                "index = quorum_index(matches, state.members.active.voters)",
+                "index = sorted(matches.values())[-quorum_size(state.members.active.voters)]",
             ),
         ),
         (DURABLE,),
@@ -150,8 +155,8 @@ MUTANTS = (
         f"{LEADING}.advance_commit",
         (
             (
-                "reached(matches, ledger.members.in_force.voters)",
-                "reached(matches, ledger.members.in_force.voters | {ledger.id})",
+                "quorum_index(matches, state.members.active.voters)",
+                "quorum_index(matches, state.members.active.voters | {state.id})",
             ),
         ),
         (DURABLE,),
@@ -160,46 +165,46 @@ MUTANTS = (
     Mutant(
         "members change before the leader has committed anything",
         f"{LEADING}.propose_conf",
-        (("if not self.owns_commit:", "if False:"),),
+        (("if not self.has_committed_in_term:", "if False:"),),
         ("configuration", *STAYS),
         first=50,
     ),
     Mutant(
         "two changes of members at once",
         f"{LEADING}.propose_conf",
-        (("if members.changed_at > ledger.commit:", "if False:"),),
+        (("if members.last_change_index > state.commit:", "if False:"),),
         ("configuration", *STAYS),
         first=70,
     ),
     Mutant(
         "the members of a truncated entry stay active",
-        "lb.raft.state:Ledger.overwrite_from",
-        (("self.members.cut(index)", "pass"),),
+        "lb.raft.state:RaftState.truncate_from",
+        (("self.members.truncate_from(index)", "pass"),),
         ("configuration", CORE),
         first=170,
     ),
     Mutant(
         "a snapshot drops what follows it",
-        "lb.raft.follower:Following.take_piece",
-        ((" or ledger.log.matches(meta.index, meta.term)", ""),),
+        "lb.raft.follower:Follower.receive_chunk",
+        ((" or state.log.matches(meta.index, meta.term)", ""),),
         ("snapshots keep what follows", PROMISES),
         first=1459,
     ),
     Mutant(
         "a snapshot takes commit back",
-        "lb.raft.follower:Following.take_piece",
-        (("if meta.index <= ledger.commit or ledger.log.matches(meta.index, meta.term):", "if False:"),),
+        "lb.raft.follower:Follower.receive_chunk",
+        (("if meta.index <= state.commit or state.log.matches(meta.index, meta.term):", "if False:"),),
         ("no step back", "snapshots keep what follows", CORE),
-        (("lb.raft.state:Ledger.restore", "assert snapshot.meta.index > self.commit", "assert True"),),
+        (("lb.raft.state:RaftState.restore", "assert snapshot.meta.index > self.commit", "assert True"),),
         first=1459,
     ),
     Mutant(
         "reads without a round",
-        "lb.raft.read_index:Reads.confirmed",
+        "lb.raft.read_index:ReadIndexQueue.pop_confirmed",
         (
             (
-                "number = reached({**self._acknowledged, leader: self._number}, voters)",
-                "number = self._number",
+                "round_id = quorum_index({**self._acked_round, leader: self._last_round}, voters)",
+                "round_id = self._last_round",
             ),
         ),
         ("reads are fresh", "client histories"),
@@ -210,26 +215,32 @@ MUTANTS = (
     Mutant(
         "reads before the leader has committed anything",
         f"{LEADING}.flush",
-        (("if self.reads.waiting and self.owns_commit:", "if self.reads.waiting:"),),
+        (("if self.reads.has_queued and self.has_committed_in_term:", "if self.reads.has_queued:"),),
         ("reads are fresh", "client histories"),
-        ((f"{LEADING}.has_work", "self.reads.waiting and self.owns_commit", "self.reads.waiting"),),
+        (
+            (
+                f"{LEADING}.has_work",
+                "self.reads.has_queued and self.has_committed_in_term",
+                "self.reads.has_queued",
+            ),
+        ),
         first=140,
     ),
     Mutant(
         "asking for votes in advance raises the term",
         "lb.raft.node:Node.become_pre_candidate",
-        (("self._enter(", "self.ledger.adopt(self.term + 1)\n    self._enter("),),
+        (("self._enter_role(", "self.state.advance_term(self.term + 1)\n    self._enter_role("),),
         ("pre-votes change nothing",),
     ),
     Mutant(
         "acknowledgements of older terms count",
-        "lb.raft.node:Node._refuse_stale",
+        "lb.raft.node:Node._reject_stale_term",
         (
             (
-                "if message.type in OF_LEADERS:",
-                "if self._leading is not None and message.type is MessageType.APPEND_REPLY:\n"
-                "        return self._leading.step(message)\n"
-                "    if message.type in OF_LEADERS:",
+                "if message.type in LEADER_MESSAGES:",
+                "if self._leadership is not None and message.type is MessageType.APPEND_REPLY:\n"
+                "        return self._leadership.step(message)\n"
+                "    if message.type in LEADER_MESSAGES:",
             ),
         ),
         ("acknowledgements are of this term", *STAYS),
@@ -237,12 +248,12 @@ MUTANTS = (
     ),
     Mutant(
         "disk acknowledgements are matched by index only",
-        f"{OUTBOX}.cut",
+        f"{OUTBOX}.truncate_from",
         (("if write.last is not None and write.last[0] >= index:", "if False:"),),
         ("stable is on the disk", *STAYS, PROMISES),
         (
             (
-                "lb.raft.log:Log.made_sure",
+                "lb.raft.log:Log.stable_to",
                 "assert self.term(index) == term == self._view.term(index)",
                 "index = min(index, self.last, self._view.last)",
             ),
@@ -258,26 +269,26 @@ MUTANTS = (
     Mutant(
         "what a snapshot holds is applied again after a restart",
         "lb.raft.node:Node.__init__",
-        (("self._handed_to_apply = applied", "self._handed_to_apply = max(log.first - 1, 0)"),),
+        (("self._applying_index = applied", "self._applying_index = max(log.first - 1, 0)"),),
         (SAFETY, CORE),
         (
             (
-                "lb.raft.node:Node.check",
-                "assert self.applied_index <= self._handed_to_apply <= self.commit",
+                "lb.raft.node:Node.check_invariants",
+                "assert self.applied_index <= self._applying_index <= self.commit",
                 "",
             ),
-            ("lb.raft.node:Node._applicable", " or self.applied_index < self._handed_to_apply", ""),
+            ("lb.raft.node:Node._max_applicable_index", " or self.applied_index < self._applying_index", ""),
         ),
     ),
     Mutant(
         "names are not synced",
-        "lb.storage.log_store:Storage._sync_directory",
+        "lb.storage.log_store:LogStore._sync_directory",
         (("self._files.sync_directory(self.path)", "pass"),),
         ("disks keep", CORE),
     ),
     Mutant(
         "writes are not synced",
-        "lb.storage.log_store:Storage._sync",
+        "lb.storage.log_store:LogStore._sync",
         (("file.sync()", "pass"),),
         ("disks keep", CORE),
     ),
@@ -287,20 +298,20 @@ MUTANTS = (
         (("if node.role is not Role.LEADER:", "if not self.clocks.term:"),),
         (LAST,),
         (
-            (f"{CLOCKS}.watch", "if leading == self.term:", "if leading in (self.term, 0):"),
-            ("lb.registry.state_machine:_expire", "if command.term != term:", "if False:"),
+            (f"{CLOCKS}.update_term", "if leader_term == self.term:", "if leader_term in (self.term, 0):"),
+            ("lb.registry.state_machine:_expire_leases", "if command.term != term:", "if False:"),
         ),
     ),
     Mutant(
         "a new leader lets leases run out that it knows nothing of",
-        f"{CLOCK}.begin",
-        (("now + whole + extra", "now"),),
+        f"{CLOCK}.restart_all",
+        (("now + duration + extra", "now"),),
         (LAST, "a new leader gives leases their whole TTL"),
     ),
     Mutant(
         "a lease is renewed though its end is proposed",
         f"{CLOCK}.renew",
-        (("if part in self.claimed:", "if False:"),),
+        (("if item in self.proposed:", "if False:"),),
         (LAST, "liveness"),
         first=85,
     ),
@@ -320,7 +331,7 @@ MUTANTS = (
     ),
     Mutant(
         "the last active backend expires",
-        "lb.registry.lease_expiry:_others_active",
+        "lb.registry.lease_expiry:_has_other_active",
         (("return any(", "return True or any("),),
         ("the last active one stays",),
     ),
@@ -330,15 +341,15 @@ MUTANTS = (
         (("if node.role is not Role.LEADER or", "if not self.clocks.term or"),),
         (HELD,),
         (
-            (f"{CLOCKS}.watch", "if leading == self.term:", "if leading in (self.term, 0):"),
-            ("lb.registry.locks:_end", "if command.term not in (0, term):", "if False:"),
+            (f"{CLOCKS}.update_term", "if leader_term == self.term:", "if leader_term in (self.term, 0):"),
+            ("lb.registry.locks:_end_requests", "if command.term not in (0, term):", "if False:"),
         ),
         first=LOCK_SEEDS[0],
     ),
     Mutant(
         "a new leader lets locks run out that it knows nothing of",
-        f"{CLOCK}.begin",
-        (("now + whole + extra", "now"),),
+        f"{CLOCK}.restart_all",
+        (("now + duration + extra", "now"),),
         (HELD, LAST, "a new leader gives leases their whole TTL"),
         first=LOCK_SEEDS[0],
     ),
@@ -359,7 +370,7 @@ MUTANTS = (
     Mutant(
         "a lock is renewed though its end is proposed",
         f"{CLOCK}.renew",
-        (("if part in self.claimed:", "if False:"),),
+        (("if item in self.proposed:", "if False:"),),
         (HELD,),
         first=LOCK_SEEDS[14],
     ),
@@ -372,14 +383,14 @@ MUTANTS = (
     ),
     Mutant(
         "a late end of one lock ends the next one's",
-        "lb.registry.locks:_end",
+        "lb.registry.locks:_end_requests",
         (("if lock.holder.request == request:", "if True:"),),
         (HELD,),
         first=LOCK_SEEDS[0],
     ),
     Mutant(
         "new kinds of commands are used before all members know them",
-        "lb.cluster.feature_level:common_level",
+        "lb.cluster.feature_level:common_feature_level",
         (("min(", "max("),),
         ("members know what they apply",),
         first=LOCK_SEEDS[0],
@@ -393,50 +404,50 @@ MUTANTS = (
     ),
     Mutant(
         "a missing vote counts as approval",
-        f"{ROLLOUTS}:_vote",
-        (("if rollout.awaited:", "if False:"),),
+        f"{ROLLOUTS}:_record_vote",
+        (("if rollout.pending_voters:", "if False:"),),
         (ALL_OR_NONE,),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "a rejection is ignored",
-        f"{ROLLOUTS}:_vote",
+        f"{ROLLOUTS}:_record_vote",
         (("if command.no:", "if False:"),),
         (ALL_OR_NONE,),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "the deadline of the vote ends what was voted for in time",
-        f"{ROLLOUTS}:_expire",
+        f"{ROLLOUTS}:_expire_rollout",
         ((" or rollout.stage is not command.stage", ""),),
         (ITS_TIME,),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "a new leader takes a rollout's time for up",
-        f"{CLOCK}.begin",
-        (("now + whole + extra", "now"),),
+        f"{CLOCK}.restart_all",
+        (("now + duration + extra", "now"),),
         (ITS_TIME,),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "a vote never ends if a voter has left",
-        "lb.registry.timers:_rollouts",
-        (("(registry.voting, registry.in_force)", "(registry.in_force,)"),),
+        "lb.registry.timers:_rollout_timers",
+        (("(registry.voting_rollout, registry.active_rollout)", "(registry.active_rollout,)"),),
         ("liveness",),
         first=ROLLOUT_SEEDS[26],
     ),
     Mutant(
         "a rollback undoes a drain that was made since",
-        f"{ROLLOUTS}:_as_it_was",
-        (("return replace(now, address=was", "return replace(was, address=was"),),
+        f"{ROLLOUTS}:_restore_backend",
+        (("return replace(current, address=old", "return replace(old, address=old"),),
         ("what a person said stays",),
         first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "who could not take one rollout takes none after it",
-        f"{ROLLOUTS}:unsettled",
-        (("wanted in (goes_by, failed)", "wanted == goes_by or failed is not None"),),
+        f"{ROLLOUTS}:pending_rollout_id",
+        (("wanted in (applied, failed)", "wanted == applied or failed is not None"),),
         ("liveness",),
         first=ROLLOUT_SEEDS[30],
     ),

@@ -7,33 +7,38 @@ from simulator.plan import LAGGING_SEEDS
 
 ELECTION = "lb.raft.election"
 CAMPAIGN = f"{ELECTION}:Campaign"
-FOLLOWING = "lb.raft.follower:Following"
+FOLLOWING = "lb.raft.follower:Follower"
 
 PAXOS_MUTANTS = (
     Mutant(
         "a promise counts though the candidate lacks what the voter has",
-        f"{CAMPAIGN}.verdict",
-        ((" if self._ends.get(who, here) <= here", ""),),
+        f"{CAMPAIGN}.tally_votes",
+        ((" if self._last_positions.get(voter, local) <= local", ""),),
         STAYS,
         first=LAGGING_SEEDS[0],
     ),
     Mutant(
         "a voter promises and keeps to itself what it has accepted",
-        f"{ELECTION}:accepted",
-        (("if not asked.hint_index or", "if True or"),),
+        f"{ELECTION}:paxos_promise_fields",
+        (("if not request.hint_index or", "if True or"),),
         STAYS,
         first=LAGGING_SEEDS[0],
     ),
     Mutant(
         "to have learned from one voter is enough",
-        f"{CAMPAIGN}.verdict",
-        (("self._ends.get(who, here) <= here", "min(self._ends.values(), default=here) <= here"),),
+        f"{CAMPAIGN}.tally_votes",
+        (
+            (
+                "self._last_positions.get(voter, local) <= local",
+                "min(self._last_positions.values(), default=local) <= local",
+            ),
+        ),
         STAYS,
         first=LAGGING_SEEDS[67],
     ),
     Mutant(
         "the first page is taken for all",
-        f"{ELECTION}:accepted",
+        f"{ELECTION}:paxos_promise_fields",
         (
             (
                 "    return promise",
@@ -47,14 +52,14 @@ PAXOS_MUTANTS = (
     ),
     Mutant(
         "accepted entries are appended after the local tail",
-        f"{CAMPAIGN}.ask",
-        (("self._ledger.commit + 1", "self._ledger.log.last + 1"),),
+        f"{CAMPAIGN}.request_votes",
+        (("self._state.commit + 1", "self._state.log.last + 1"),),
         ("no gaps", PROMISES, *STAYS),
         (
             (
-                f"{FOLLOWING}.take_accepted",
-                "not ledger.log.matches(message.log_index, message.log_term)",
-                "message.log_index > ledger.log.last",
+                f"{FOLLOWING}.copy_accepted_entries",
+                "not state.log.matches(message.log_index, message.log_term)",
+                "message.log_index > state.log.last",
             ),
         ),
         first=LAGGING_SEEDS[10],
@@ -65,10 +70,10 @@ PAXOS_MUTANTS = (
         (("index(member)", "index(member) * 0"),),
         ("one vote a term", "election safety", PROMISES),
         (
-            ("lb.raft.node:Node._answer_vote", "may = free or", "may = True or"),
+            ("lb.raft.node:Node._handle_vote_request", "can_vote = free or", "can_vote = True or"),
             (
-                "lb.raft.state:Ledger.give_vote",
-                'assert self.vote in (NOBODY, to), "internal error: voted twice in one Raft term"',
+                "lb.raft.state:RaftState.vote_for",
+                'assert self.vote in (NO_MEMBER, to), "internal error: voted twice in one Raft term"',
                 "",
             ),
         ),
@@ -76,11 +81,11 @@ PAXOS_MUTANTS = (
     ),
     Mutant(
         "entries accepted by a quorum are committed without a new ballot",
-        f"{CAMPAIGN}._learn",
+        f"{CAMPAIGN}._copy_missing_entries",
         (
             (
                 "    if self._voters != before:",
-                "    self._ledger.commit_to(log.last)\n    if self._voters != before:",
+                "    self._state.commit_to(log.last)\n    if self._voters != before:",
             ),
         ),
         ("own term first", *STAYS),
@@ -88,28 +93,28 @@ PAXOS_MUTANTS = (
     ),
     Mutant(
         "a quorum is counted among members as they were",
-        f"{CAMPAIGN}._learn",
+        f"{CAMPAIGN}._copy_missing_entries",
         (("if self._voters != before:", "if False:"),),
         ("liveness", *STAYS),
         (
             (
-                f"{CAMPAIGN}.verdict",
-                "tally(votes, self._voters)",
-                "tally(votes, self._ledger.members._steps[0][1].voters)",
+                f"{CAMPAIGN}.tally_votes",
+                "tally_votes(votes, self._voters)",
+                "tally_votes(votes, self._state.members._steps[0][1].voters)",
             ),
         ),
         first=LAGGING_SEEDS[30],
     ),
     Mutant(
         "a candidate leads while the state that it learned is still being written",
-        f"{CAMPAIGN}.verdict",
-        (("if log.restoring is not None:", "if False:"),),
+        f"{CAMPAIGN}.tally_votes",
+        (("if log.pending_snapshot is not None:", "if False:"),),
         (CORE, DURABLE),
         first=LAGGING_SEEDS[80],
     ),
     Mutant(
         "who would promise has promised",
-        f"{CAMPAIGN}.answer",
+        f"{CAMPAIGN}.handle_vote_reply",
         (("if is_pre_vote is not (self.role is Role.PRE_CANDIDATE):", "if False:"),),
         STAYS,
         first=LAGGING_SEEDS[10],

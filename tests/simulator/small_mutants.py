@@ -130,8 +130,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "call ids are reused after a restart",
-            "lb.raft.pending:Calls.__init__",
-            (("rng.randrange(1, FIRST_NUMBER_MAX)", "0"),),
+            "lb.raft.pending:PendingCalls.__init__",
+            (("rng.randrange(1, FIRST_ID_MAX)", "0"),),
             (),
         ),
         a_late_answer_is_of_a_former_life,
@@ -139,8 +139,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "an append from before the commit index is acknowledged to its end",
-            "lb.raft.follower:Following.append",
-            (("log_index=ledger.commit)", "log_index=message.log_index + len(message.entries))"),),
+            "lb.raft.follower:Follower.handle_append",
+            (("log_index=state.commit)", "log_index=message.log_index + len(message.entries))"),),
             (),
         ),
         a_tail_that_differs_is_not_acknowledged,
@@ -148,8 +148,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "an applied command is reported as not applied",
-            "lb.cluster.pending:PendingProposals.place",
-            (("answer.set_result(End.UNKNOWN)", "answer.set_result(End.NOT_DONE)"),),
+            "lb.cluster.pending:PendingProposals.record_position",
+            (("future.set_result(AttemptOutcome.UNKNOWN)", "future.set_result(AttemptOutcome.NOT_APPLIED)"),),
             (),
         ),
         what_is_applied_already_may_have_been_done,
@@ -157,8 +157,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a read that failed passes for confirmed",
-            "lb.cluster.raft_replica:Replica.confirm",
-            (("if await answer is None:", "if await answer or True:"),),
+            "lb.cluster.raft_replica:RaftReplica.read_barrier",
+            (("if await future is None:", "if await future or True:"),),
             (),
         ),
         reads_are_fresh,
@@ -166,7 +166,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch frees space for the next one",
-            "lb.cluster.replay:Replay.take",
+            "lb.cluster.replay:JournalState.apply_record",
             (("max(before, batch.number)", "batch.number"),),
             (),
         ),
@@ -175,7 +175,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch acts twice",
-            "lb.cluster.replay:Replay.take",
+            "lb.cluster.replay:JournalState.apply_record",
             (("if batch.number <= before:", "if batch.number == before:"),),
             (),
         ),
@@ -184,8 +184,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a deposed and re-elected leader acknowledges a renewal",
-            "lb.registry.timers:LeaderClocks.still_leads",
-            (("term == leading != 0", "leading != 0"),),
+            "lb.registry.timers:LeaderTimers.is_leader_in",
+            (("term == leader_term != 0", "leader_term != 0"),),
             (),
         ),
         who_leads_again_does_not_know,
@@ -193,8 +193,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "what is learned need not follow what is there",
-            "lb.raft.follower:Following.take_accepted",
-            (("if not ledger.log.matches(message.log_index, message.log_term):", "if False:"),),
+            "lb.raft.follower:Follower.copy_accepted_entries",
+            (("if not state.log.matches(message.log_index, message.log_term):", "if False:"),),
             (),
         ),
         hide_history_mismatch,

@@ -53,8 +53,8 @@ def backend_slot(meters: MetricsWriter, backend: str, code: str = "2xx", upstrea
 @pytest.mark.parametrize(
     "ask",
     [
-        lambda reading: reading.by("lb_backend_requests_total", "backend"),
-        lambda reading: reading.within("lb_backend_requests_total", "backend", upstream="app"),
+        lambda reading: reading.sum_by("lb_backend_requests_total", "backend"),
+        lambda reading: reading.sum_by_label("lb_backend_requests_total", "backend", upstream="app"),
     ],
 )
 def test_concurrent_readers_get_complete_results(

@@ -36,7 +36,7 @@ def prolong_fetches(proxy: Proxy, seconds: float) -> None:
                 for stage in exchange.filters:
                     stage._asked -= seconds  # type: ignore[attr-defined]
                     if (kept := stage._kept) is not None:  # type: ignore[attr-defined]
-                        kept.asked -= seconds
+                        kept.fetched_at -= seconds
 
     proxy.call(backdate)
 

@@ -82,7 +82,7 @@ def left(proxy: Proxy) -> dict[str, int]:
             "in flight": sum(each.active_requests for each in proxy.backends),
             "retrying": upstream.budget.retrying,
             "queue": len(upstream._queue),
-            "full": len(upstream._full),
+            "full": len(upstream._saturated),
             "connections": sum(len(pool._all) for pool in pools),
             "idle": sum(len(pool._idle) for pool in pools),
             "connecting": sum(len(pool._connecting) for pool in pools),
