@@ -42,6 +42,7 @@ from lb.plugin import (
 )
 from lb.plugin.external import follow, library, read_file, set_or_remove
 from lb.plugin.md5_crypt import MAGIC, matches
+from lb.support.log_throttle import LogThrottle
 
 CACHE_SIZE: Final = 10_000  # Cached valid credentials per worker.
 PRIORITY_TTL_S: Final = 86_400.0  # How long verified credentials have priority in the queue.
@@ -121,7 +122,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._running: dict[bytes, _Verification] = {}
         self._queue: AdmissionQueue[_Verification] = AdmissionQueue(QUEUE_MAX)
         self._free_threads = config.max_concurrent
-        self._logged_at = -LOG_INTERVAL_S
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._pool = ThreadPoolExecutor(config.max_concurrent, "lb-basic-auth")
         self._verified = self.ctx.count("verified")
         self._refused = self.ctx.count("refused")
@@ -249,8 +250,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
     def _on_verify_error(self, check: _Verification, error: BaseException) -> None:
         """Respond with 503 instead of raising, or an attacker could get the plugin disabled."""
         check.result.set_result(None)
-        if self.ctx.now() - self._logged_at >= LOG_INTERVAL_S:
-            self._logged_at = self.ctx.now()
+        if self._log_throttle.allow(self.ctx.now()):
             self.ctx.log.error("basic_auth: cannot verify a password: %s", error)
 
     async def _await_result(self, req: Request, check: _Verification, name: bytes) -> Reply | None:

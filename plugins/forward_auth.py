@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, option, reply
 from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, body_of, check_url
+from lb.support.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
@@ -90,7 +91,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         sent = set(self.config.headers)  # These come from the client, like Authorization.
         self.identity_headers = tuple(name for name in self.config.backend_headers if name not in sent)
         self._running = 0
-        self._logged_at = -LOG_INTERVAL_S
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
         self._duplicate_auth = reply(400, body="400 Bad Request: more than one Authorization header\n")
@@ -172,9 +173,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
     def _on_service_failure(self, req: Request, reason: str) -> Reply | None:
         self._failed()
         fail_open = self.config.on_failure == "open"
-        now = self.ctx.now()
-        if now - self._logged_at >= LOG_INTERVAL_S:
-            self._logged_at = now
+        if self._log_throttle.allow(self.ctx.now()):
             self.ctx.log.warning(
                 "forward_auth: no response from %s, so request %s %s: %s",
                 *(self.config.url, req.request_id, "is allowed" if fail_open else "gets 503", reason),

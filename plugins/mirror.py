@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Request, Result, Share, Size, option
 from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, check_url
+from lb.support.log_throttle import LogThrottle
 
 CONCURRENT_MAX: Final = 500
 BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024  # All buffered bodies together, per worker.
@@ -82,7 +83,7 @@ class Mirror(Plugin["Mirror.Config"]):
         config = self.config
         self._http = Web(config.max_concurrent, config.timeout)
         self._running = 0
-        self._logged_at = -LOG_INTERVAL_S
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._base = config.url.rstrip("/")
         self._stripped = {*config.strip, config.marker_header}
         self._state = f"mirror/{self.ctx.config_path}"
@@ -173,9 +174,7 @@ class Mirror(Plugin["Mirror.Config"]):
             self._running -= 1
 
     def _log_failure(self, error: Exception) -> None:
-        now = self.ctx.now()
-        if now - self._logged_at >= LOG_INTERVAL_S:
-            self._logged_at = now
+        if self._log_throttle.allow(self.ctx.now()):
             reason = str(error) or type(error).__name__
             self.ctx.log.warning("mirror: cannot send a request to %s: %s", self.config.url, reason)
 

@@ -28,6 +28,7 @@ from lb.http.header_lists import remove_cookies
 from lb.http.paths import percent_decode
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, UrlPath, option, reply
 from lb.plugin.external import AUTO_HEADERS, Shared, Web, body_of, check_url, claim_as_field, set_or_remove
+from lb.support.log_throttle import LogThrottle
 
 SECRET_MIN: Final = 16
 CONCURRENT_MAX: Final = 100  # Concurrent requests to the provider, per worker.
@@ -123,7 +124,7 @@ class Oidc(Plugin["Oidc.Config"]):
         self._http = Web(CONCURRENT_MAX, config.timeout, use_proxy_env=True)
         self._provider: Claims | None = None  # The discovery document.
         self._discovery = Shared(self._discover)
-        self._logged_at = -LOG_INTERVAL_S
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._logins = self.ctx.count("logins")
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
@@ -382,8 +383,7 @@ class Oidc(Plugin["Oidc.Config"]):
         return {name: value for name, value in found.items() if value is not None}
 
     def _log_failure(self, error: Exception) -> None:
-        if self.ctx.now() - self._logged_at >= LOG_INTERVAL_S:
-            self._logged_at = self.ctx.now()
+        if self._log_throttle.allow(self.ctx.now()):
             reason = str(error) or type(error).__name__
             self.ctx.log.error("oidc: login with %s failed: %s", self.config.issuer, reason)
 

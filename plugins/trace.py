@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from lb.plugin import Plugin, Request, Result, Share, option
 from lb.plugin.external import Web, check_url
+from lb.support.log_throttle import LogThrottle
 
 SPANS_MAX: Final = 4096  # Spans queued for export. Further spans are dropped and counted.
 BATCH_MAX: Final = 512
@@ -72,7 +73,7 @@ class Trace(Plugin["Trace.Config"]):
         self._spans: deque[dict[str, Any]] = deque()
         self._http = Web(1, TIMEOUT_S)
         self._sending = False
-        self._logged_at = -LOG_INTERVAL_S
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._sent, self._dropped = self.ctx.count("sent"), self.ctx.count("dropped")
         if self.config.endpoint:
             self.on_finish = self._record_spans
@@ -208,9 +209,7 @@ class Trace(Plugin["Trace.Config"]):
         }
 
     def _log_failure(self, error: Exception) -> None:
-        now = self.ctx.now()
-        if now - self._logged_at >= LOG_INTERVAL_S:
-            self._logged_at = now
+        if self._log_throttle.allow(self.ctx.now()):
             reason = str(error) or type(error).__name__
             self.ctx.log.warning(
                 "trace: cannot export spans to %s, so they are dropped: %s", self.config.endpoint, reason

@@ -20,6 +20,7 @@ from lb.config.admin import Token
 from lb.config.secrets import SECRET_LENGTH_MAX, token_digest
 from lb.net.admission import TrustedClients
 from lb.net.ip import client_network
+from lb.support.log_throttle import LogThrottle
 
 INVALID_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.
 LOCKOUT_WINDOW_S: Final = 60.0  # The counting window, measured from the first invalid token.
@@ -85,8 +86,7 @@ class TokenLockout:
         self._now = now
         self._by_address: OrderedDict[str, _FailedAttempts] = OrderedDict()
         self._trusted: TrustedClients[tuple[str, str]] = TrustedClients(TRUSTED_MAX, TRUSTED_TTL_S)
-        self._unlogged = 0
-        self._logged_at = float("-inf")
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
 
     def lockout_remaining(self, address: str) -> float:
         """Return the remaining lockout for `address` in seconds, or 0 if it is not locked out."""
@@ -114,14 +114,9 @@ class TokenLockout:
                 self._by_address.popitem(last=False)
         if len(failed.digests) < INVALID_TOKENS_MAX:
             failed.digests.add(token_digest(presented[:SECRET_LENGTH_MAX]).encode()[-16:])
-        self._log_invalid(address, now)
-
-    def _log_invalid(self, address: str, now: float) -> None:
-        self._unlogged += 1
-        if now - self._logged_at < LOG_INTERVAL_S:
-            return
-        log.warning(
-            "admin: %s invalid token%s since the last report, most recently from %s",
-            *(self._unlogged, "" if self._unlogged == 1 else "s", address or "a Unix socket"),
-        )
-        self._logged_at, self._unlogged = now, 0
+        if self._log_throttle.allow(now):
+            count = self._log_throttle.suppressed + 1
+            log.warning(
+                "admin: %s invalid token%s since the last report, most recently from %s",
+                *(count, "" if count == 1 else "s", address or "a Unix socket"),
+            )

@@ -15,7 +15,7 @@ import ssl
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final
 
@@ -37,6 +37,7 @@ from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, acme_cert_paths
 from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
+from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class _CertEntry:
     bad_since: float | None = None  # On the monotonic clock.
     error: str | None = None  # Why the version on disk was rejected.
     retry_at: float = inf  # When to read the files again even if unchanged, in Unix time.
-    warned_at: float = 0.0
+    log_throttle: LogThrottle = field(default_factory=lambda: LogThrottle(WARN_INTERVAL_S))
 
 
 class OutOfDateError(BadCertificateError):
@@ -224,9 +225,7 @@ class CertificateStore:
         return _CertEntry(found, stamp)
 
     def _warn_if_expiring(self, key: Key, entry: _CertEntry) -> None:
-        now = self._wall_clock()
-        if now - entry.warned_at > WARN_INTERVAL_S and (message := self._expiry_warning(key, entry)):
-            entry.warned_at = now
+        if (message := self._expiry_warning(key, entry)) and entry.log_throttle.allow(self._wall_clock()):
             log.warning("the certificate %s", message)
 
     def _expiry_warning(self, key: Key, entry: _CertEntry) -> str | None:

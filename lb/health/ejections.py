@@ -25,6 +25,7 @@ from lb.ipc.endpoints import (
 )
 from lb.ipc.worker_config import outlier_settings
 from lb.model import FAILING, Health, State, endpoint_id
+from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class OutlierEjector:
         self._last_health: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
         # Cache for `_cached_pool`.
         self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
-        self._warned_at: dict[tuple[str, str], float] = {}  # When "not ejected" was last logged.
+        self._log_throttle = LogThrottle(WARN_INTERVAL_S)
         self.ejections: Ejected = {}
 
     def on_outlier(self, slot: int, upstream: str, address: str, cause: str) -> None:
@@ -188,10 +189,7 @@ class OutlierEjector:
 
     def _warn_not_ejected(self, key: tuple[str, str], message: str, now: float) -> None:
         """Log that an endpoint is not ejected, rate-limited because it may fail for hours."""
-        for old in [old for old, at in self._warned_at.items() if now - at >= WARN_INTERVAL_S]:
-            del self._warned_at[old]
-        if key not in self._warned_at:
-            self._warned_at[key] = now
+        if self._log_throttle.allow(now, key):
             log.warning("%s", message, extra={"upstream": key[0], "backend": key[1]})
 
 

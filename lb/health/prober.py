@@ -40,6 +40,7 @@ from lb.model import (
 from lb.net.proxy_protocol import encode_proxy_header
 from lb.net.tls import HTTP2
 from lb.registry import UpstreamEntry
+from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -222,7 +223,7 @@ class Prober:
         self._updates: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_verdicts`.
         self._ready_by = self._loop.time() + FIRST_RESULTS_S
         self._recovered = 0  # Recoveries in the current `LOG_WINDOW_S` window.
-        self._exhaustion_at = float("-inf")  # When `_warn_exhausted` last logged.
+        self._exhaustion_throttle = LogThrottle(EXHAUSTION_WARN_S)
 
     # Queries
 
@@ -401,8 +402,7 @@ class Prober:
             self._publish_one(target, watch.health.effective_state)
 
     def _warn_exhausted(self, target: ProbeTarget, reason: str) -> None:
-        if self._loop.time() >= self._exhaustion_at + EXHAUSTION_WARN_S:
-            self._exhaustion_at = self._loop.time()
+        if self._exhaustion_throttle.allow(self._loop.time()):
             log.warning(
                 "cannot run health checks from this instance, so backends keep their health "
                 "status: %s/%s: %s",

@@ -15,6 +15,7 @@ from typing import Final
 
 from lb.model import AccessLog
 from lb.proxy.recent_requests import RecentRequests
+from lb.support.log_throttle import LogThrottle
 from lb.telemetry.access_log_format import JsonFormat, Redaction, make_format
 from lb.telemetry.line_writer import LineWriter
 from lb.telemetry.metrics import MetricsWriter
@@ -49,7 +50,7 @@ class AccessLogWriter:
         self._writer: LineWriter | None = None
         self._flushed_at = 0.0
         self._lost = 0  # Lines lost by the current writer that the metrics already include.
-        self._warned_at: float | None = None  # Time of the last warning about lost lines.
+        self._log_throttle = LogThrottle(WARN_INTERVAL_S)  # For warnings about lost lines.
         self._apply_settings(settings, node)
 
     def configure(self, settings: AccessLog, node: str) -> None:
@@ -132,7 +133,7 @@ class AccessLogWriter:
         if self.enabled and self._writer is None:
             self._writer = LineWriter(settings.output)
             self._lost = 0
-            self._warned_at = None
+            self._log_throttle.reset()
             if self._writer.problem and self._worker == 0:  # Warn once, and before any request.
                 _log.warning("access log %s: %s", settings.output, self._writer.problem)
 
@@ -145,14 +146,12 @@ class AccessLogWriter:
 
     def _warn_about_losses(self, writer: LineWriter, lost: int, now: float) -> None:
         if lost:
-            if self._warned_at is None or now - self._warned_at >= WARN_INTERVAL_S:
-                self._warned_at = now
+            if self._log_throttle.allow(now):
                 _log.warning(
                     "access log %s: %s; lines are being dropped and counted in %s",
                     writer.target,
                     writer.problem or "writing failed temporarily",
                     "lb_access_log_dropped_total",
                 )
-        elif self._warned_at is not None and now - self._warned_at >= WARN_INTERVAL_S:
-            self._warned_at = None
+        elif self._log_throttle.is_due(now) and self._log_throttle.reset():
             _log.warning("access log %s is writable again", writer.target)

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Final
 
 from lb.proxy.sockets.deadlines import TICK_S
+from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ class FdBudget:
         self.reserved = 0
         self.capacity = 0
         self._recount_at = 0.0
-        self._next_log_at = 0.0
+        self._log_throttle = LogThrottle(LOG_EVERY_S)
         self._exhausted = False
         self._probe_errno = 0  # errno of the last test open, or 0
         self.update(monotonic(), 0)
@@ -82,13 +83,13 @@ class FdBudget:
 
     def _log_shortage(self, now: float, free: int) -> None:
         exhausted = self.capacity <= 0
-        if exhausted == self._exhausted or now < self._next_log_at:
+        if exhausted == self._exhausted or not self._log_throttle.is_due(now):
             return
         self._exhausted = exhausted
         if not exhausted:
             log.info("accepting new clients again: %d file descriptors are free", free + self.reserved)
             return
-        self._next_log_at = now + LOG_EVERY_S
+        self._log_throttle.allow(now)  # Starts the interval, which also delays the recovery message.
         if self._probe_errno in (0, errno.EMFILE):
             log.warning(
                 "out of file descriptors: %d of %d are open and %d are reserved for backends, so "

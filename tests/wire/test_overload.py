@@ -297,7 +297,8 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         def look(limit: int) -> None:
             """Fake the descriptor limit, because the test's clients share this process."""
             descriptors.read_limit = lambda: limit
-            descriptors._recount_at = descriptors._next_log_at = 0.0
+            descriptors._recount_at = 0.0
+            descriptors._log_throttle.reset()
 
         inside = [stack.enter_context(proxy.connect()) for _ in range(4)]
         for sock in inside:

@@ -24,6 +24,7 @@ from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.support.linux import is_local_exhaustion
+from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ class Pool(ABC):
         self.is_keyed = False  # A connection can be reused only for a matching `PoolKey`.
         self._session: ssl.SSLSession | None = None  # for TLS session resumption
         self._last_warning = ""
-        self._next_warning_at = 0.0
+        self._log_throttle = LogThrottle(WARN_INTERVAL_S)
         self.configure(_NO_POLICY)
 
     def configure(self, policy: Upstream) -> None:
@@ -200,12 +201,12 @@ class Pool(ABC):
         return Failure.REFUSED
 
     def _warn(self, target: str, problem: str) -> None:
-        now = monotonic()
         # With `sni_from_host`, the text includes names chosen by clients, which could flood the
         # log.
-        new = problem != self._last_warning and not self.sni_from_host
-        if new or now >= self._next_warning_at:
-            self._last_warning, self._next_warning_at = problem, now + WARN_INTERVAL_S
+        if problem != self._last_warning and not self.sni_from_host:
+            self._log_throttle.reset()
+        if self._log_throttle.allow(monotonic()):
+            self._last_warning = problem
             log.warning("%s: %s", target, problem)
 
     def connection_lifetime(self) -> float:

@@ -6,6 +6,7 @@ import logging
 from time import monotonic
 from typing import Final
 
+from lb.support.log_throttle import LogThrottle
 from lb.telemetry.local_counters import SlotCache
 from lb.telemetry.metrics import MetricsWriter
 
@@ -34,11 +35,10 @@ class ConnectionLimits:
         "_gauge",
         "_goaways",
         "_listener",
+        "_log_throttle",
         "_newly_accepted",
-        "_next_log_at",
         "_refused",
         "_resets",
-        "_suppressed",
         "_view",
         "limits",
         "open",
@@ -55,8 +55,7 @@ class ConnectionLimits:
         self._view = meters.view
         self._listener = listener
         self._by_network: dict[str, int] = {}
-        self._next_log_at: dict[str, float] = {}
-        self._suppressed: dict[str, int] = {}
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         name = "lb_connections_refused_total"
         self._refused: SlotCache[str] = SlotCache(
             lambda reason: meters.counter(name, listener=listener, reason=reason)
@@ -130,11 +129,9 @@ class ConnectionLimits:
         self._log_refusal(reason, address, detail, now)
 
     def _log_refusal(self, reason: str, address: str, detail: str, now: float) -> None:
-        if now < self._next_log_at.get(reason, 0.0):
-            self._suppressed[reason] = self._suppressed.get(reason, 0) + 1
+        if not self._log_throttle.allow(now, reason):
             return
-        self._next_log_at[reason] = now + LOG_INTERVAL_S
-        suppressed = self._suppressed.pop(reason, 0)
+        suppressed = self._log_throttle.suppressed
         log.warning(
             "listener %s: refused a connection from %s: %s%s",
             self._listener,

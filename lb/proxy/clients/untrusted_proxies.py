@@ -15,6 +15,7 @@ from typing import Final
 
 from lb.http.client_info import ClientInfo
 from lb.net.cidr import Networks
+from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import MetricsWriter
 
 WARN_INTERVAL_S: Final = 3600.0
@@ -31,7 +32,7 @@ class UntrustedProxyDetector:
         self._trust = trust  # returns a listener's trusted proxies
         self._meters = meters
         self._now = 0.0
-        self._warned_at: dict[str, float] = {}  # time of the last warning, by listener
+        self._log_throttle = LogThrottle(WARN_INTERVAL_S)
 
     def on_tick(self, now: float) -> None:
         """Request a new sample once per second."""
@@ -47,8 +48,7 @@ class UntrustedProxyDetector:
         claims_https = _FORWARDED_HTTPS.search(head) is not None
         proto = "https" if claims_https else "nothing"
         meters.view[meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=proto)] += 1
-        if claims_https and self._now - self._warned_at.get(listener, -WARN_INTERVAL_S) >= WARN_INTERVAL_S:
-            self._warned_at[listener] = self._now
+        if claims_https and self._log_throttle.allow(self._now, listener):
             log.warning(
                 "listener %s: ignoring X-Forwarded-Proto: https from untrusted address %s; if "
                 "this is your proxy, add it to listener.%s.trusted_proxies",

@@ -22,6 +22,7 @@ from lb.net.ip import client_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
 from lb.plugin.loader import PLUGIN_FAILURES, format_error, traceback_line
 from lb.plugin.message_state import RequestState
+from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
 
 SLOW_S: Final = 0.005  # A hook call that blocks the event loop for longer than this is slow.
@@ -42,13 +43,13 @@ class LoadedPlugin:
     """
 
     __slots__ = (
+        "_error_throttle",
         "_errors",
         "_histograms",
         "_log",
-        "_logged_at",
         "_meters",
         "_slow_at",
-        "_slow_logged_at",
+        "_slow_throttle",
         "config_path",
         "digest",
         "disabled_until",
@@ -82,9 +83,9 @@ class LoadedPlugin:
         self._meters = meters
         self.last_success = -ERRORS_WITHIN_S  # time of the last successful hook call
         self._errors: deque[tuple[float, str]] = deque(maxlen=ERRORS_MAX)  # time and client
-        self._logged_at = 0.0
+        self._error_throttle = LogThrottle(ERRORS_WITHIN_S)
         self._slow_at = -SLOW_WINDOW_S
-        self._slow_logged_at = -SLOW_LOGGED_EVERY_S
+        self._slow_throttle = LogThrottle(SLOW_LOGGED_EVERY_S)
         self._histograms = {
             hook: meters.histogram("lb_plugin_seconds", plugin=self.name, hook=hook)
             for hook in ("on_request", "on_response", "on_finish")
@@ -102,8 +103,9 @@ class LoadedPlugin:
         view[self._meters.counter("lb_plugin_errors_total", plugin=self.name, hook=hook)] += 1
         self._errors.append((now, client_network(req.client)))
         over_limit = len(self._errors) == ERRORS_MAX and now - self._errors[0][0] <= ERRORS_WITHIN_S
-        if not over_limit or now - self._logged_at >= ERRORS_WITHIN_S:
-            self._logged_at = now
+        if not over_limit:
+            self._error_throttle.reset()
+        if self._error_throttle.allow(now):
             self._log_failure(hook, error, req.request_id)
         if over_limit and not self._is_client_specific(error, now):
             self._errors.clear()
@@ -158,8 +160,7 @@ class LoadedPlugin:
         now = monotonic()
         again, self._slow_at = now - self._slow_at <= SLOW_WINDOW_S, now
         # A single slow call may only mean that the process was preempted.
-        if again and now - self._slow_logged_at >= SLOW_LOGGED_EVERY_S:
-            self._slow_logged_at = now
+        if again and self._slow_throttle.allow(now):
             self._log.warning(
                 "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that time",
                 *(self.name, self.config_path, seconds * 1000, hook, request_id),

@@ -26,6 +26,7 @@ from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
 from lb.proxy.worker_state import WorkerState
+from lb.support.log_throttle import LogThrottle
 from lb.telemetry.local_counters import SlotCache
 
 log = logging.getLogger(__name__)
@@ -44,7 +45,7 @@ class ServerTls:
     def __init__(self, worker: WorkerState, listener: str) -> None:
         self._worker = worker
         self._listener = listener
-        self._next_log_at: dict[str, float] = {}  # by OpenSSL reason code
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
         self._protocols: list[str] = []
         self._base: ssl.SSLContext
@@ -126,9 +127,7 @@ class ServerTls:
             reason = 'the client sent no certificate, but client_auth is "require"'
         else:
             return
-        now = monotonic()
-        if now >= self._next_log_at.get(error.reason, 0.0):
-            self._next_log_at[error.reason] = now + LOG_INTERVAL_S
+        if self._log_throttle.allow(monotonic(), error.reason):
             log.warning(
                 "listener %s: refused a connection from %s: %s",
                 *(self._listener, peer_address(transport), reason),

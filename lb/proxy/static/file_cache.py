@@ -26,6 +26,7 @@ from lb.http.message import build_response_head
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
+from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
 log = logging.getLogger(__name__)
@@ -182,7 +183,7 @@ class FileCache:
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
         self._hashing = DiskThreads(loop, "hashes", 1)
         self._devices: dict[int, bool] = {}
-        self._logged_at = -60.0
+        self._log_throttle = LogThrottle(60.0)
         self._closed_at = 0.0
 
     def close(self) -> None:
@@ -283,8 +284,7 @@ class FileCache:
 
     def _log_error(self, name: str, error: OSError) -> None:
         """Log a file error, at most once a minute."""
-        if monotonic() - self._logged_at >= 60:
-            self._logged_at = monotonic()
+        if self._log_throttle.allow(monotonic()):
             log.warning("files: %r in %s: %s", name, self.settings.folder, describe_read_error(error))
 
     def _insert(self, name: str, entry: CachedFile) -> None:
