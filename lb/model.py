@@ -14,6 +14,7 @@ from enum import StrEnum
 from typing import Final, Literal
 
 from lb.support import fast_dataclass
+from lb.support.host_port import split_host_port
 
 ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm.
 
@@ -86,7 +87,7 @@ def endpoint_authority(address: str, host: str) -> str:
         return "localhost"
     authority = address.removeprefix(HTTPS)
     if host:
-        authority = f"{host}:{authority.rpartition(':')[2]}"
+        authority = f"{host}:{split_host_port(authority)[1]}"
     if "%" in authority and "]" in authority:  # The zone of fe80::1%eth0 is valid on this machine only.
         authority = authority[: authority.find("%")] + authority[authority.rfind("]") :]
     return authority.removesuffix(":443" if address.startswith(HTTPS) else ":80")
@@ -94,7 +95,7 @@ def endpoint_authority(address: str, host: str) -> str:
 
 def endpoint_server_name(address: str, host: str) -> str:
     """Return the default name for SNI and for verifying an endpoint's certificate."""
-    return host or address.removeprefix(HTTPS).rpartition(":")[0].strip("[]").partition("%")[0]
+    return host or split_host_port(address.removeprefix(HTTPS))[0].partition("%")[0]
 
 
 def sni_from_host(host: bytes) -> str:

@@ -31,6 +31,7 @@ from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routing import host_matches
 from lb.renames import API_PARAMETERS, new_api_path, public_name, rename_message
+from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_TIMEOUT_S = 10.0
@@ -215,9 +216,7 @@ def check_content_type(content_type: str) -> None:
 
 def strip_port(host: str) -> str:
     """Return a Host without its port, and an IPv6 address without its brackets, in lower case."""
-    if host.startswith("["):
-        return host[1:].partition("]")[0].lower()
-    return host.partition(":")[0].lower()
+    return split_host_port(host)[0].lower()
 
 
 async def read_json_body(

@@ -21,6 +21,7 @@ from aiohttp import web
 
 from lb.config.admin import Token
 from lb.config.secrets import token_digest
+from lb.support.host_port import split_host_port
 
 COOKIE: Final = "lb_session"
 KEY_HEADER: Final = "X-Session-Key"
@@ -117,5 +118,5 @@ def delete_cookie(request: web.Request, response: web.StreamResponse) -> None:
 
 def _cookie_name(request: web.Request) -> str:
     """Return a per-port cookie name, so that instances on one host do not share a cookie."""
-    port = request.host.rpartition("]")[2].partition(":")[2]
+    port = split_host_port(request.host)[1]
     return f"{COOKIE}_{port}" if port.isascii() and port.isdigit() else COOKIE

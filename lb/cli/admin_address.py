@@ -18,6 +18,7 @@ from glob import glob
 from lb.cli.output import echo_err
 from lb.config.environment import expand_variables
 from lb.errors import UsageError
+from lb.support.host_port import split_host_port
 from lb.support.safe_open import read_regular_file
 
 LOCAL_CONFIG = "lb.toml"  # In the current directory.
@@ -84,7 +85,7 @@ def _is_local_address(address: str) -> bool:
     """Return whether an address is local, by trying to bind to its host."""
     if address.startswith("unix:"):
         return True
-    host = address.rpartition(":")[0].strip("[]")
+    host = split_host_port(address)[0]
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
         for family, kind, protocol, _, sockaddr in found:

@@ -22,6 +22,7 @@ from lb.cli.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoi
 from lb.cli.http_client import BadResponseError, HttpConnection, connect
 from lb.cli.options import QUERY_META_KEY, get_option
 from lb.errors import ExitCode, OperatorError, UsageError
+from lb.support.host_port import join_host_port, split_host_port
 from lb.support.safe_open import read_regular_file
 from lb.support.sanitize import sanitize
 
@@ -397,12 +398,12 @@ def normalize_admin_address(text: str) -> str:
                 f'"{text}" is not a valid admin address', "use https://host:port, host:port or unix:/path"
             )
         text = parts.netloc
-    host, colon, port = text.rpartition(":")
-    if not colon or text.endswith("]"):
-        host, port = text, DEFAULT_ADMIN.rpartition(":")[2]
+    host, port = split_host_port(text)
+    if not port and not text.endswith(":"):
+        port = split_host_port(DEFAULT_ADMIN)[1]
     if not port.isdigit() or not 0 < int(port) < 65536:
         raise UsageError(f'"{text}" is not a valid admin address', "use host:port or unix:/path")
-    return f"{host or '127.0.0.1'}:{port}"
+    return join_host_port(host or "127.0.0.1", port)
 
 
 def send_write(

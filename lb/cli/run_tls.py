@@ -15,6 +15,7 @@ from lb.config.addresses import BadAddressError, is_host_name, parse_listen_addr
 from lb.config.find import state_directory
 from lb.errors import StartError, UsageError, error_reason
 from lb.supervisor.children import child_environment
+from lb.support.host_port import split_host_port
 
 HTTPS = ":443"
 HTTP = ":80"  # For ACME HTTP-01 challenges and redirects to HTTPS.
@@ -95,7 +96,7 @@ class TlsSetup:
 
     def _render_redirect(self) -> str:
         """Return the redirect settings. ACME names are assumed to be public on port 443."""
-        port = self.listen[0].rpartition(":")[2]
+        port = split_host_port(self.listen[0])[1]
         if self.acme_names or port == "443" or not port.isdigit():
             return "https = true"
         return f'to = "https://{{host}}:{port}{{path}}?{{query}}"'
@@ -161,7 +162,7 @@ def _normalize_name(text: str) -> str:
         if is_host_name(name.removeprefix("*.")):
             return name
     host = name.partition("://")[2] or name
-    host = host.partition("/")[0].partition(":")[0]
+    host = split_host_port(host.partition("/")[0])[0]
     hint = (
         "use the Punycode (xn--) form of the name"
         if not name.isascii()

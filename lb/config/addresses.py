@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 
 from lb.net.ip import unmap_ipv4
+from lb.support.host_port import join_host_port, split_host_port
 
 # URL schemes that other tools use for plain and TLS backends. Used for error hints.
 _PLAIN_SCHEMES = frozenset({"http", "tcp", "h2c", "grpc", "ws"})
@@ -70,7 +71,7 @@ def parse_listen_address(text: str) -> Address:
     _reject_file_path(text)
     if (suggestion := _DECORATED_LISTEN.fullmatch(text)) and text != suggestion[1]:  # `443 ssl`, `http://:80`
         raise BadAddressError(f'"{text}" is not an address', f'write "{suggestion[1]}"')
-    host, port = _split_host_port(text, "8080")
+    host, port = _parse_host_port(text, "8080")
     if host == "*":
         raise BadAddressError(f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces')
     if host == "localhost":
@@ -108,7 +109,7 @@ def parse_backend_address(text: str) -> Address:
     secure = scheme.lower() == "https" and bool(separator)
     if separator:
         text = _strip_scheme(text, scheme.lower(), rest)
-    host, port = _split_host_port(text, "443" if secure else "80", "https://" if secure else "")
+    host, port = _parse_host_port(text, "443" if secure else "80", "https://" if secure else "")
     if not host:
         raise BadAddressError(f'"{text}" has no host', f'write "127.0.0.1:{port}"')
     try:
@@ -148,7 +149,7 @@ def _parse_srv_name(text: str) -> str:
     name = text.removeprefix("srv://").rstrip("/").removesuffix(".").lower()
     labels = name.split(".")
     if not is_host_name(name) or len(labels) < 3 or not name.startswith("_"):
-        bare = name.rpartition(":")[0] if ":" in name else name
+        bare = split_host_port(name)[0]
         hint = f'write "srv://{bare}"' if is_host_name(bare) and bare.startswith("_") else ""
         raise BadAddressError(
             f'"{text}" is not a valid SRV address', hint or 'for example "srv://_http._tcp.app.example"'
@@ -177,30 +178,25 @@ def is_host_name(text: str) -> bool:
     )
 
 
-def _split_host_port(text: str, example: str, scheme: str = "") -> tuple[str, int]:
-    """Split `host:port`. The port `example` and the prefix `scheme` are used only in hints."""
-    if text.startswith("["):
-        host, separator, port = text[1:].partition("]:")
-        if not separator or ":" not in host:
+def _parse_host_port(text: str, example: str, scheme: str = "") -> tuple[str, int]:
+    """Validate `host:port`. The port `example` and the prefix `scheme` are used only in hints."""
+    host, port = split_host_port(text)
+    if join_host_port(host, port) != text or host.startswith("["):
+        if text.startswith("["):
             bracketed = text if text.endswith("]") else f"[{text.strip('[]')}]"
             raise BadAddressError(f'"{text}" is not an address', f'write "{scheme}{bracketed}:{example}"')
-    else:
-        host, separator, port = text.rpartition(":")
-        if not separator:
+        if ":" not in text:
             hint = f'write "{scheme}{text}:{example}"'
             if not is_host_name(text) and not re.fullmatch(r"[0-9.]+|\*", text):
                 hint = "use the form HOST:PORT"
             if text.isdigit():
                 hint = f'write ":{text}" or "127.0.0.1:{text}"'
             raise BadAddressError(f'"{text}" has no port', hint if text else "")
-        if ":" in host:
-            is_ipv6 = "::" in text or text.count(":") >= 7
-            hint = (
-                "put an IPv6 address in brackets: [::1]:80"
-                if is_ipv6
-                else "give exactly one host and one port"
-            )
-            raise BadAddressError(f'"{text}" is not an address', hint)
+        is_ipv6 = "::" in text or text.count(":") >= 7
+        hint = (
+            "put an IPv6 address in brackets: [::1]:80" if is_ipv6 else "give exactly one host and one port"
+        )
+        raise BadAddressError(f'"{text}" is not an address', hint)
     if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
         raise BadAddressError(f'"{port}" is not a port', "it must be between 1 and 65535")
     return host, int(port)

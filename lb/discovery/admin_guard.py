@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.ipc.dial_policy import Ip, endpoint_ip
+from lb.model import HTTPS
 from lb.net.ip import parse_client_ip
+from lb.support.host_port import split_host_port
 
 if TYPE_CHECKING:
     from lb.config.schema import Config
@@ -70,7 +72,7 @@ class AdminEndpoints:
         if ip is None:
             path = endpoint.removeprefix("unix:")
             return os.path.realpath(path) in self._socket_paths
-        hosts = self._hosts_by_port.get(int(endpoint.rpartition(":")[2]))
+        hosts = self._hosts_by_port.get(int(split_host_port(endpoint.removeprefix(HTTPS))[1]))
         if hosts is None:
             return False
         if str(ip) in hosts:

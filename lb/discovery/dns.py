@@ -28,6 +28,7 @@ import dns.resolver
 
 from lb.ipc.endpoints import SRV
 from lb.net.ip import unmap_ipv4
+from lb.support.host_port import join_host_port, split_host_port
 
 log = logging.getLogger(__name__)
 
@@ -226,7 +227,7 @@ class DnsClient:
             if ips := hosts[host].addresses:
                 # RFC 2782: next to positive weights, weight 0 gets a very small share.
                 share = max(record.weight, 0.1) / len(ips)
-                weights |= {f"{bracket_ipv6(ip)}:{record.port}": share for ip in ips}
+                weights |= {join_host_port(ip, record.port): share for ip in ips}
             elif any(each.error is not None for each in host_queries[host]):
                 unresolved.append(host)
         return DnsAnswer(
@@ -427,11 +428,6 @@ def _format_server_errors(errors: Iterable[Any]) -> str:
     )  # fmt: skip
 
 
-def bracket_ipv6(ip: str) -> str:
-    """Format an IP address for use before a port: IPv6 addresses get brackets."""
-    return f"[{ip}]" if ":" in ip else ip
-
-
 def _parse_hosts(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
     for line in lines:
         ip, *names = line.partition("#")[0].split() or [""]
@@ -442,10 +438,8 @@ def _parse_hosts(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
 
 
 def _parse_nameserver(text: str) -> dns.nameserver.Nameserver:
-    host, colon, port = text.rpartition(":")
-    if not colon or (text.count(":") > 1 and not text.startswith("[")):
-        host, port = text, str(DNS_PORT)
-    return dns.nameserver.Do53Nameserver(host.strip("[]"), int(port))
+    host, port = split_host_port(text)
+    return dns.nameserver.Do53Nameserver(host, int(port or DNS_PORT))
 
 
 async def _system_lookup(host: str) -> DnsAnswer:

@@ -22,10 +22,11 @@ import orjson
 
 from lb import __version__
 from lb.config.kubernetes import Kubernetes
-from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError, bracket_ipv6
+from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import error_reason
 from lb.ipc.endpoints import KUBERNETES
 from lb.net.tls import client_context
+from lb.support.host_port import join_host_port
 from lb.support.safe_open import describe_read_error, read_regular_file
 
 LIST_TIMEOUT_S: Final = 5.0  # Total timeout of a list request.
@@ -110,7 +111,7 @@ def _serving_endpoints(item: Slice, port: str, bad: list[str]) -> Iterator[tuple
             if (ready and not terminating) or (serves and terminating):
                 # All addresses of an endpoint belong to the same pod, so use the first.
                 ip = parse(str(endpoint["addresses"][0]))
-                yield terminating, family, f"{bracket_ipv6(str(ip))}:{number}"
+                yield terminating, family, join_host_port(str(ip), number)
         except MALFORMED:
             bad.append(f"a malformed endpoint in {_slice_name(item)}")
 
@@ -263,7 +264,7 @@ def _server_url(settings: Kubernetes) -> str:
         raise LookupFailedError(
             0, "not running in a Kubernetes pod: set kubernetes.server to the API server's URL"
         )
-    return f"https://{bracket_ipv6(host)}:{os.environ.get('KUBERNETES_SERVICE_PORT', '443')}"
+    return "https://" + join_host_port(host, os.environ.get("KUBERNETES_SERVICE_PORT", "443"))
 
 
 def apply_watch_event(event: Any, slices: dict[str, Slice]) -> bool:

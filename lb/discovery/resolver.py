@@ -17,12 +17,13 @@ from contextlib import aclosing, contextmanager
 from random import Random
 
 from lb.config.schema import Config
-from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError, bracket_ipv6
+from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
 from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, backend_addresses, needs_resolving
 from lb.model import HTTPS
 from lb.net.ip import unmap_ipv4
 from lb.registry import Registry
+from lb.support.host_port import join_host_port, split_host_port
 
 log = logging.getLogger(__name__)
 
@@ -314,7 +315,7 @@ def _lookup_name(address: str) -> str:
         raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
     if _is_service(address):
         return address
-    return address.removeprefix(HTTPS).rpartition(":")[0]
+    return split_host_port(address.removeprefix(HTTPS))[0]
 
 
 def _is_service(address: str) -> bool:
@@ -335,12 +336,12 @@ def _normalize_addresses(host: str, answer: Iterable[str]) -> tuple[tuple[str, .
     """
     # Skip scoped addresses (fe80::1%eth0): they are valid on one link only, which Accord does not
     # support.
-    found = {_split_ip_port(text, has_port=_is_service(host)) for text in answer if "%" not in text}
+    found = {_split_ip_port(text) for text in answer if "%" not in text}
     ordered = sorted(found, key=lambda each: (each[0].version, int(each[0]), each[1]))
-    written = tuple(bracket_ipv6(str(ip)) + port for ip, port in ordered)
+    written = tuple(join_host_port(str(ip), port).removesuffix(":") for ip, port in ordered)
     return written[:ADDRESSES_MAX], written[ADDRESSES_MAX:]
 
 
-def _split_ip_port(text: str, *, has_port: bool) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
-    host, colon, port = text.rpartition(":") if has_port else (text, "", "")
-    return unmap_ipv4(ipaddress.ip_address(host.strip("[]"))), colon + port
+def _split_ip_port(text: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:
+    host, port = split_host_port(text)
+    return unmap_ipv4(ipaddress.ip_address(host)), port

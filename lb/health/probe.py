@@ -31,6 +31,7 @@ from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
 from lb.model import HTTPS, endpoint_id, sni_from_host
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
 from lb.plugin.loader import PLUGIN_FAILURES, PluginError, find_extensions, format_error, load_module
+from lb.support.host_port import join_host_port, split_host_port
 from lb.support.linux import is_local_exhaustion
 
 BODY_BYTES_MAX = 64 * 1024  # How much of a response body is searched for `body`.
@@ -391,9 +392,9 @@ async def _open_socket(target: ProbeTarget) -> socket.socket:
     if target.address.startswith("unix:"):
         family, where = socket.AF_UNIX, target.address.removeprefix("unix:")
     else:
-        host, _, port = _probed_address(target).rpartition(":")
-        family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
-        where = (host.strip("[]"), int(port))
+        host, port = split_host_port(_probed_address(target))
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        where = (host, int(port))
     with ExitStack() as stack:
         sock = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
         sock.setblocking(False)
@@ -412,11 +413,11 @@ def _probed_address(target: ProbeTarget) -> str:
     address = target.address.removeprefix(HTTPS)
     if target.check.port is None:
         return address
-    return f"{address.rpartition(':')[0]}:{target.check.port}"
+    return join_host_port(split_host_port(address)[0], target.check.port)
 
 
 def _is_local_exhaustion(error: OSError, target: ProbeTarget) -> bool:
-    return is_local_exhaustion(error, _probed_address(target).rpartition(":")[0].strip("[]"))
+    return is_local_exhaustion(error, split_host_port(_probed_address(target))[0])
 
 
 def _format_connect_error(error: Exception) -> str:

@@ -15,6 +15,7 @@ from typing import Final
 
 from lb.model import HTTPS
 from lb.net.ip import parse_client_ip
+from lb.support.host_port import split_host_port
 
 Ip = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
@@ -58,7 +59,7 @@ def endpoint_ip(endpoint: str) -> Ip | None:
     """Return an endpoint's IP address, or None for a Unix socket."""
     if endpoint.startswith("unix:"):
         return None
-    return parse_client_ip(endpoint.removeprefix(HTTPS).rpartition(":")[0].strip("[]"))
+    return parse_client_ip(split_host_port(endpoint.removeprefix(HTTPS))[0])
 
 
 @lru_cache(maxsize=CACHE_SIZE)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.model import HTTPS, State, endpoint_id
+from lb.support.host_port import split_host_port
 
 if TYPE_CHECKING:
     from lb.config import schema
@@ -50,7 +51,7 @@ def needs_resolving(address: str) -> bool:
     address = address.removeprefix(HTTPS)
     if address.startswith(("unix:", "[")):
         return False
-    host = address.rpartition(":")[0]
+    host = split_host_port(address)[0]
     # No top-level domain is all digits, which distinguishes names from IPv4 addresses.
     return not host.rpartition(".")[2].isdigit()
 
@@ -110,7 +111,7 @@ def backend_hostname(address: str) -> str:
         namespace, _, name = address.removeprefix(KUBERNETES).partition(":")[0].partition("/")
         return f"{name}.{namespace}.svc"
     # Certificates and virtual hosts use names without the trailing dot.
-    return address.removeprefix(HTTPS).rpartition(":")[0].rstrip(".")
+    return split_host_port(address.removeprefix(HTTPS))[0].rstrip(".")
 
 
 def endpoint_ids_of(address: str, resolved: Resolved) -> list[str]:

@@ -29,6 +29,7 @@ from lb.registry.commands import (
 from lb.registry.serialize import to_dict
 from lb.registry.timed_changes import OVERRIDE_FIELDS
 from lb.registry.values import BACKENDS_MAX, BackendEntry, FileBackend
+from lb.support.host_port import join_host_port, split_host_port
 
 WEIGHT_MAX = 1_000
 TTL_MIN = 5  # Seconds. A shorter lease could expire during a leader change.
@@ -154,12 +155,12 @@ def _is_service(address: str) -> bool:
 
 @lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def _is_host_port(address: str) -> bool:
-    host, colon, port = address.rpartition(":")
-    if not colon or not _PORT.fullmatch(port) or int(port) > 65_535:
+    host, port = split_host_port(address)
+    if join_host_port(host, port) != address or not _PORT.fullmatch(port) or int(port) > 65_535:
         return False
     try:
-        if host.startswith("[") and host.endswith("]"):
-            IPv6Address(host[1:-1])
+        if ":" in host:
+            IPv6Address(host)
         elif host.rstrip(".").rpartition(".")[2].isdigit():
             IPv4Address(host)  # A DNS name never ends in a numeric label.
         else:

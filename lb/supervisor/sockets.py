@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from lb.errors import StartError
+from lb.support.host_port import split_host_port
 
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
@@ -44,14 +45,12 @@ def parse_listen_address(address: str) -> SocketAddress:
     """Parse `ip:port`, `[ip6]:port`, `:port` or `unix:/path`, or raise StartError."""
     if address.startswith("unix:"):
         return SocketAddress(socket.AF_UNIX, address.removeprefix("unix:"))
-    host, colon, digits = address.rpartition(":")
+    host, digits = split_host_port(address)
     try:
         port = int(digits)
-        if not host and not colon:
-            raise ValueError("the listen address has no colon before its port")
         if not host and socket.has_dualstack_ipv6():
             return SocketAddress(socket.AF_INET6, ("::", port), dual=True)
-        ip = ip_address(host.strip("[]") or "0.0.0.0")
+        ip = ip_address(host or "0.0.0.0")
         return SocketAddress(_FAMILIES[ip.version], (str(ip), port))
     except ValueError:
         raise StartError(
@@ -297,7 +296,7 @@ def _bind_error(address: str, error: OSError) -> StartError:
             reason = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
         case errno.EADDRINUSE:  # by a listener, or as a connection's ephemeral port
-            port = address.rpartition(":")[2]
+            port = split_host_port(address)[1]
             reason = "another program is using that port"
             hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"
         case errno.EACCES | errno.EPERM if not unix:

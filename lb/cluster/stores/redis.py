@@ -37,6 +37,7 @@ from lb.cluster.stores.journal import (
     StoreUnavailable,
 )
 from lb.config.store import StoreLocation, StoreTls
+from lb.support.host_port import split_host_port
 
 ENTRY_BYTES_MAX: Final = 4 << 20
 WAIT_MS: Final = 1_000  # How long one XREAD blocks for the next entry.
@@ -56,14 +57,14 @@ class RedisJournal:
 
     def __init__(self, location: StoreLocation, password: str, tls: StoreTls | None) -> None:
         [self._server] = location.servers
-        host, port = self._server.rsplit(":", 1)
+        host, port = split_host_port(self._server)
         secure: dict[str, Any] = {}
         if tls is not None:
             files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
             secure = {"ssl": True, **{key: name or None for key, name in files.items()}}
         # Typed as Any because redis-py's annotations cover all of its client types together.
         self._redis: Any = Redis(
-            host=host.strip("[]"),
+            host=host,
             port=int(port),
             username=location.user or None,
             password=password or None,

@@ -23,6 +23,7 @@ from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendSt
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.support.host_port import split_host_port
 from lb.support.linux import is_local_exhaustion
 from lb.support.log_throttle import LogThrottle
 
@@ -54,6 +55,7 @@ class Pool(ABC):
         self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
     ) -> None:
         self._address = address
+        self._host, self._port = split_host_port(address.removeprefix(HTTPS))  # Unused for a Unix socket.
         self._loop = loop
         self._deadlines = deadlines
         self._rng = rng
@@ -167,21 +169,15 @@ class Pool(ABC):
             return loop.create_task(self._open_tls_connection(factory, pool_key))
         if address.startswith("unix:"):
             return loop.create_task(loop.create_unix_connection(factory, address[5:]))  # type: ignore[type-var]
-        host, _, port = address.rpartition(":")
-        return loop.create_task(
-            loop.create_connection(factory, host.strip("[]"), int(port))  # type: ignore[type-var]
-        )
+        return loop.create_task(loop.create_connection(factory, self._host, int(self._port)))  # type: ignore[type-var]
 
     def _open_tls_connection(
         self, factory: Callable[[], A], pool_key: PoolKey
     ) -> Coroutine[None, None, tuple[asyncio.Transport, A]]:
         assert self._context is not None, "internal error: backend TLS is not set up"
-        host, _, port = self._address.removeprefix(HTTPS).rpartition(":")
 
         def connect(protocol: Callable[[], tls.TlsTransport]) -> Awaitable[object]:
-            return self._loop.create_connection(  # type: ignore[type-var]
-                protocol, host.strip("[]"), int(port)
-            )
+            return self._loop.create_connection(protocol, self._host, int(self._port))  # type: ignore[type-var]
 
         name = pool_key.server_name or self._server_name
         return tls.connect_tls(connect, factory, self._context, name, pool_key.proxy_header, self._session)
@@ -192,8 +188,7 @@ class Pool(ABC):
             expected = "the name in the Host header" if self.sni_from_host else self._server_name
             self._warn(f"{self._address} (expected: {expected})", format_connect_error(error))
             return Failure.TLS
-        ip = self._address.removeprefix(HTTPS).rpartition(":")[0].strip("[]")
-        if isinstance(error, OSError) and is_local_exhaustion(error, ip):
+        if isinstance(error, OSError) and is_local_exhaustion(error, self._host):
             self._warn(
                 self._address, f"cannot open a connection from this instance: {format_connect_error(error)}"
             )
