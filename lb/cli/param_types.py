@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import re
-
 import click
 
-_DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
-_UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+from lb.support.duration import parse_duration
 
 
 def to_api_duration(seconds: float) -> str:
@@ -24,15 +21,12 @@ class Duration(click.ParamType[float]):
         """Parse a duration such as `250ms`, `20s` or `1m30s`."""
         if isinstance(value, float):
             return value
-        text = str(value)
-        parts = _DURATION_PART.findall(text)
-        if text == "0":
-            return 0.0
-        if not text or "".join(number + unit for number, unit in parts) != text:
+        seconds = parse_duration(str(value))
+        if seconds is None:
             self.fail(
-                f'"{text}" is not a duration; use a number with a unit, such as 20s or 1m30s', param, ctx
+                f'"{value}" is not a duration; use a number with a unit, such as 20s or 1m30s', param, ctx
             )
-        return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
+        return seconds
 
 
 class DurationOrAll(click.ParamType[float | str]):

@@ -26,6 +26,7 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.errors import OperatorError
 from lb.net.ip import unmap_ipv4
+from lb.support.duration import UNIT_SECONDS, parse_duration
 from lb.telemetry.access_log_format import check_format
 
 REDACTED: Final = "***"
@@ -37,14 +38,6 @@ SIZE_MAX = 1 << 50
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")
 VARIABLE_SCHEMA = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` is allowed in place of any value.
-_DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
-_UNIT_SECONDS = {
-    "d": Decimal(86400),
-    "h": Decimal(3600),
-    "m": Decimal(60),
-    "s": Decimal(1),
-    "ms": Decimal("0.001"),
-}
 _UNIT_ALIASES = {
     word: unit
     for unit, words in {
@@ -393,10 +386,9 @@ class Duration(ValueType):
         if is_number(value):
             raise value_error(f"{quote_value(value)} has no unit", f'write "{quote_value(value)}s"')
         text = self.require_str(value)
-        parts = _DURATION_PART.findall(text)
-        if text != "0" and (not text or "".join(map("".join, parts)) != text):
+        seconds = parse_duration(text)
+        if seconds is None:
             raise value_error(f"{quote_value(text)} is not a duration", _suggest_duration(text))
-        seconds = float(sum(Decimal(number[:40]) * _UNIT_SECONDS[unit] for number, unit in parts))
         if seconds > DURATION_MAX:
             raise value_error(f"{quote_value(text)} is too long", "the maximum is 366d")
         if seconds == 0 and not self.allow_zero:
@@ -407,7 +399,7 @@ class Duration(ValueType):
         """Format seconds in the largest unit that leaves no fraction."""
         exact = Decimal(repr(value))
         for unit, least in (("d", 2), ("h", 1), ("m", 2), ("s", 1), ("ms", 1)):
-            count = exact / _UNIT_SECONDS[unit]
+            count = exact / UNIT_SECONDS[unit]
             if count >= least and count == count.to_integral_value():
                 return f"{int(count)}{unit}"
         return f"{exact:f}s" if value else "0s"
