@@ -25,7 +25,13 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 COMPILERS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
 FOLDERS: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
 # Other modules on the path of every request.
-ALSO: Final = ("lb/ipc/shared_table.py", "lb/net/cidr.py", "lb/net/ip.py", "lb/plugin/message_state.py")
+ALSO: Final = (
+    "lb/ipc/shared_table.py",
+    "lb/net/cidr.py",
+    "lb/net/ip.py",
+    "lb/plugin/message_state.py",
+    "lb/support/file_stamp.py",
+)
 _SELDOM: Final = "runs once per connection, timer tick or reload, or for few requests"
 LEFT_OUT: Final = {
     **dict.fromkeys(

@@ -32,11 +32,11 @@ from lb.config.certificates import (
 )
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
-from lb.control.file_watcher import Stamp, file_stamps
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, acme_cert_paths
 from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
+from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class _CertEntry:
     """The last good version of a certificate or CA bundle, and the state of its files."""
 
     value: CertKeyPair | CaBundle | None  # None if it has not been readable since startup.
-    stamp: Stamp = ()
+    stamp: FileStamps = ()
     bad_since: float | None = None  # On the monotonic clock.
     error: str | None = None  # Why the version on disk was rejected.
     retry_at: float = inf  # When to read the files again even if unchanged, in Unix time.
@@ -173,7 +173,7 @@ class CertificateStore:
             self._rebuild_current()
             self._on_change()
 
-    async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: Stamp) -> bool:
+    async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: FileStamps) -> bool:
         try:
             found = await asyncio.to_thread(self._load_entry, key, entry)
         except BadCertificateError as error:
@@ -192,7 +192,7 @@ class CertificateStore:
         return True
 
     def _record_load_error(
-        self, key: Key, entry: _CertEntry, stamp: Stamp, error: BadCertificateError
+        self, key: Key, entry: _CertEntry, stamp: FileStamps, error: BadCertificateError
     ) -> None:
         now = time.monotonic()
         if entry.bad_since is None:

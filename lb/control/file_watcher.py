@@ -15,7 +15,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from lb.config.diagnostics import ConfigErrors
@@ -23,6 +23,7 @@ from lb.config.load import LoadedConfig, digests_match
 from lb.config.rollout import AppliedRollout
 from lb.config.secret_files import secret_file_paths
 from lb.errors import AccordError
+from lb.support.file_stamp import FileStamps, file_stamps
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +39,6 @@ CHANGED = "changed"
 # Log messages for any state other than `SAME`.
 DIFFERS_MESSAGE = "the config on disk differs from the running config: %s"
 UNKNOWN_MESSAGE = "cannot compare the config on disk with the running config: %s"
-
-Stamp = tuple[tuple[int, int, int], ...]
 
 
 class FileWatcher:
@@ -72,9 +71,9 @@ class FileWatcher:
         self._files: tuple[str, ...] = ()
         self._secrets: tuple[str, ...] = ()  # Paths of secret files.
         self._digest = self._undone = ""
-        self._last_read: tuple[tuple[str, ...], str, Stamp | None] = ((), "", None)
-        self._parsed_stamp: Stamp | None = None  # The stamp at the last parse.
-        self._polled_stamp: Stamp | None = None  # The stamp at the last poll.
+        self._last_read: tuple[tuple[str, ...], str, FileStamps | None] = ((), "", None)
+        self._parsed_stamp: FileStamps | None = None  # The stamp at the last parse.
+        self._polled_stamp: FileStamps | None = None  # The stamp at the last poll.
         self._retry_polls = 0  # 0 if no retry is scheduled.
         self.on_disk = SAME
         self.rollout: AppliedRollout | None = None  # How the files last compared with the active rollout.
@@ -172,20 +171,6 @@ def _latest_ctime(files: tuple[str, ...]) -> float:
     return newest
 
 
-def _config_stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> Stamp:
+def _config_stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> FileStamps:
     directories = sorted({os.path.dirname(path) for path in files})
     return file_stamps((*files, *directories, *secrets))
-
-
-def file_stamps(paths: Iterable[str]) -> Stamp:
-    """Return a fingerprint that changes with any change to the files, including permissions."""
-    return tuple(map(_file_stamp, paths))
-
-
-def _file_stamp(path: str) -> tuple[int, int, int]:
-    """Return (ctime, size, inode), following symlinks to the file that is actually read."""
-    try:
-        found = os.stat(path)
-    except OSError as error:
-        return error.errno or 0, 0, 0  # A missing file may become an inaccessible one.
-    return found.st_ctime_ns, found.st_size, found.st_ino

@@ -28,6 +28,7 @@ import dns.resolver
 
 from lb.ipc.endpoints import SRV
 from lb.net.ip import unmap_ipv4
+from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.host_port import join_host_port, split_host_port
 
 log = logging.getLogger(__name__)
@@ -138,9 +139,9 @@ class DnsClient:
     def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS) -> None:
         self._servers = tuple(servers)
         self._hosts = hosts
-        self._hosts_cache: tuple[float, dict[str, list[str]]] = (-1.0, {})
+        self._hosts_cache: tuple[FileStamps, dict[str, list[str]]] = ((), {})
         self._resolver: dns.asyncresolver.Resolver | None = None
-        self._conf_mtime = -1.0
+        self._conf_stamp: FileStamps | None = None  # None makes the next query build a resolver.
         self._queries: dict[tuple[str, str], _Query] = {}
         self._running: set[asyncio.Task[None]] = set()
         self._swept_at = 0.0
@@ -150,7 +151,7 @@ class DnsClient:
         """Use these DNS servers from the next lookup on."""
         if tuple(servers) != self._servers:
             self._servers = tuple(servers)
-            self._conf_mtime = -1.0
+            self._conf_stamp = None
 
     async def close(self) -> None:
         """Cancel the queries that are still waiting for a response."""
@@ -310,10 +311,10 @@ class DnsClient:
 
     def _get_resolver(self) -> dns.asyncresolver.Resolver | None:
         """Return the resolver, rebuilt if the servers changed. None means there are no servers."""
-        conf_at = 0.0 if self._servers else _mtime(RESOLV_CONF)
-        if conf_at == self._conf_mtime:
+        stamp = file_stamps([] if self._servers else [RESOLV_CONF])
+        if stamp == self._conf_stamp:
             return self._resolver
-        self._conf_mtime = conf_at
+        self._conf_stamp = stamp
         self._queries = {}  # Discard the responses of the previous servers.
         try:
             resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
@@ -332,8 +333,8 @@ class DnsClient:
         return self._resolver
 
     def _load_hosts_file(self) -> dict[str, list[str]]:
-        changed_at = _mtime(self._hosts)
-        if changed_at != self._hosts_cache[0]:
+        stamp = file_stamps([self._hosts])
+        if stamp != self._hosts_cache[0]:
             listed: dict[str, list[str]] = {}
             try:
                 with open(self._hosts, encoding="utf-8", errors="replace") as lines:
@@ -343,7 +344,7 @@ class DnsClient:
             except OSError:
                 listed = {}
             listed.setdefault("localhost", ["127.0.0.1"])
-            self._hosts_cache = (changed_at, listed)
+            self._hosts_cache = (stamp, listed)
         return self._hosts_cache[1]
 
 
@@ -462,10 +463,3 @@ def _has_ipv6() -> bool:
     except OSError:
         return False
     return True
-
-
-def _mtime(path: str) -> float:
-    try:
-        return os.stat(path).st_mtime
-    except OSError:
-        return 0.0

@@ -12,13 +12,13 @@ import contextlib
 import importlib
 import importlib.util
 import json
-import os
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
 from lb.http.headers import Headers, is_valid_header
 from lb.net.tls import client_context
+from lb.support.file_stamp import file_stamp
 from lb.support.safe_open import read_regular_file
 
 if TYPE_CHECKING:
@@ -233,13 +233,3 @@ def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) 
             plugin.ctx.log.info("%s: reloaded %s", plugin.name, file)
 
     plugin.ctx.every(WATCH_INTERVAL_S, poll)
-
-
-def file_stamp(file: str) -> object:
-    """Return a value that changes whenever the file does, or None if stat() fails."""
-    try:
-        found = os.stat(file)
-    except OSError:
-        return None
-    # ctime also changes with the file's permissions.
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lb.errors import OperatorError
-from lb.plugin.external import file_stamp
+from lb.support.file_stamp import file_stamp
 from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"

@@ -26,6 +26,7 @@ from lb.http.message import build_response_head
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
+from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
@@ -55,8 +56,6 @@ _INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
 _NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_INVALID_NAME)
 _REMOTE: Final = ("nfs", "cifs", "smb", "ceph", "9p", "afs", "fuse", "gluster", "lustre", "ocfs",
                   "gfs", "virtiofs", "beegfs", "autofs", "ncpfs", "coda", "orangefs")  # fmt: skip
-
-FileStamp = tuple[int, int, int, int, int]  # device, inode, size, mtime and ctime (both in ns)
 
 
 class Representation:
@@ -108,7 +107,7 @@ class Representation:
     @property
     def is_current(self) -> bool:
         """Whether the file on disk is unchanged."""
-        return stat_stamp(self.path) == self.stamp
+        return file_stamp(self.path) == self.stamp
 
 
 class CachedFile:
@@ -154,19 +153,6 @@ class NeedsTrailingSlash:
 LookupResult = CachedFile | MissingFile | NeedsTrailingSlash
 
 
-def stat_stamp(path: str) -> FileStamp | None:
-    """Return the `stat` fields that reveal a change to a file, or None if `stat` fails."""
-    try:
-        return stamp_from_stat(os.stat(path))
-    except OSError:
-        return None
-
-
-def stamp_from_stat(found: os.stat_result) -> FileStamp:
-    """Return the fields of a `stat` result that reveal a change to the file."""
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
-
-
 class FileCache:
     """One directory with one set of settings. Methods run on the event loop unless noted."""
 
@@ -202,7 +188,7 @@ class FileCache:
         entry.used_at = now
         if since < _RECHECK_S:
             return entry
-        if entry.remote or idle > _WARM_S or any(map(stat_stamp, entry.absent)):
+        if entry.remote or idle > _WARM_S or any(map(file_stamp, entry.absent)):
             return None
         if not all(variant.is_current for variant in entry.variants.values()):
             return None
@@ -239,7 +225,7 @@ class FileCache:
         while True:
             missing = self._missing.get(name if at < 0 else name[:at])
             if missing is not None:
-                if now - missing.used_at <= _WARM_S and stat_stamp(missing.parent) == missing.stamp:
+                if now - missing.used_at <= _WARM_S and file_stamp(missing.parent) == missing.stamp:
                     missing.used_at = now
                     return missing
                 del self._missing[missing.name]
@@ -331,7 +317,7 @@ class FileCache:
             return NeedsTrailingSlash()
         if (entry := self._try_load(name + HTML_SUFFIX)) is not None:
             first = (self._full_path(name), self._full_path(f"{name}/{INDEX}"))
-            entry.absent += tuple(path for path in first if stat_stamp(path) is None)
+            entry.absent += tuple(path for path in first if file_stamp(path) is None)
             return entry
         return self._first_missing(name)
 
@@ -425,7 +411,7 @@ class FileCache:
         parts = name.split("/")
         for at in range(len(parts)):
             parent = self._full_path("/".join(parts[:at]))
-            stamp = stat_stamp(parent)
+            stamp = file_stamp(parent)
             if stamp is None and not at:
                 raise FileNotFoundError(errno.ENOENT, "the directory does not exist")
             if stamp is None:
