@@ -82,6 +82,10 @@ class UsageError(OperatorError):
     exit_status = ExitCode.USAGE
 
 
+class ExistsError(OperatorError):
+    """A file already exists, and replacing it was not requested."""
+
+
 class StartError(OperatorError):
     """The instance cannot start, for example because of a port, the data_dir or a permission."""
 

@@ -9,11 +9,11 @@ from typing import Any
 import click
 
 from lb.cli.admin_client import RESPONSE_BYTES_MAX, find_admin, send_write
-from lb.cli.atomic_write import write_atomically
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError
 from lb.renames import public_name
+from lb.storage.atomic_file import write_atomically
 
 RESTORE_TIMEOUT_S = 60.0  # Allows for writing 10,000 backends to every member's disk.
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.

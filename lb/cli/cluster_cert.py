@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lb.cli.atomic_write import OWNER_ONLY, ExistsError, write_atomically
 from lb.cli.options import output_option
 from lb.cli.output import echo, echo_err, print_json, wants_json
-from lb.errors import OperatorError, UsageError
+from lb.errors import ExistsError, OperatorError, UsageError
 from lb.renames import CA_FILES, rename_message
+from lb.storage.atomic_file import FILE_MODE, write_atomically
 
 MEMBER_NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
 CA_NAME = "cluster-ca"
@@ -113,7 +113,7 @@ def _create_ca(directory: Path) -> bool:
         raise OperatorError(f"cannot create {directory}: {error.strerror}") from None
     private_key = generate_key()
     certificate = _build_ca_cert(private_key)
-    write_atomically(key, key_to_pem(private_key), OWNER_ONLY)
+    write_atomically(key, key_to_pem(private_key), FILE_MODE)
     write_atomically(pem, cert_to_pem(certificate), WORLD_READABLE)
     return True
 
@@ -129,7 +129,7 @@ def _create_member_cert(directory: Path, name: str, days: int, renew: bool) -> d
         )
     certificate = _build_member_cert(name, private_key, ca_pem, ca_key, days)
     contents = {
-        directory / f"{name}.key": (key_to_pem(private_key), OWNER_ONLY),
+        directory / f"{name}.key": (key_to_pem(private_key), FILE_MODE),
         directory / f"{name}.pem": (cert_to_pem(certificate), WORLD_READABLE),
     }
     for path in contents:

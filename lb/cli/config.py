@@ -22,11 +22,7 @@ from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED
 from lb.config.sources import CandidateFile
 from lb.config.static_files import unreadable_file_warnings
-from lb.errors import ExitCode, OperatorError
-
-
-class ExistsError(OperatorError):
-    """The file exists, and `lb init` never overwrites a file."""
+from lb.errors import ExistsError, ExitCode, OperatorError
 
 
 @click.command()

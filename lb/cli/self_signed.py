@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lb.cli.atomic_write import OWNER_ONLY, write_atomically
 from lb.cli.cluster_cert import (
     WORLD_READABLE,
     cert_to_pem,
@@ -27,6 +26,7 @@ from lb.cli.cluster_cert import (
     new_cert_builder,
 )
 from lb.errors import OperatorError, format_cli_error
+from lb.storage.atomic_file import write_atomically
 
 VALIDITY_DAYS = 397  # Browsers reject longer lifetimes.
 DAYS_LEFT_MIN = 30  # Renew early, because an instance may run for a long time.
@@ -54,7 +54,7 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
         .sign(private_key, hashes.SHA256())
     )
-    write_atomically(key, key_to_pem(private_key), OWNER_ONLY)
+    write_atomically(key, key_to_pem(private_key))
     write_atomically(cert, cert_to_pem(certificate), WORLD_READABLE)
 
 

@@ -16,6 +16,8 @@ from typing import Any
 
 import orjson
 
+from lb.errors import OperatorError
+
 FILE_MODE = 0o600  # Owner only: the files may contain token names and notes.
 
 
@@ -41,7 +43,7 @@ class Disk:
             OSError: The old file is still in place.
             NotDurableError: The new file is in place, but may not survive a power failure.
         """
-        temp = temp_path(path)
+        temp = self.temp_path(path)
         try:
             self.write(temp, data)
             self.rename(temp, path)
@@ -60,12 +62,20 @@ class Disk:
 
     def write(self, path: Path, data: bytes) -> None:
         """Write a file and fsync it."""
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+        fd = self.create(path)
         with open(fd, "wb", buffering=0) as file:
             rest = memoryview(data)
             while rest:
                 rest = rest[file.write(rest) :]
             self.sync(fd)
+
+    def create(self, path: Path) -> int:
+        """Open an empty file for writing, and return its descriptor."""
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE)
+
+    def temp_path(self, path: Path) -> Path:
+        """Return the temporary path to which a new version is written before the rename."""
+        return path.with_name(path.name + ".new")
 
     def sync(self, fd: int) -> None:
         os.fsync(fd)
@@ -82,9 +92,28 @@ class Disk:
             os.close(fd)
 
 
-def temp_path(path: Path) -> Path:
-    """Return the temporary path to which a new version is written before the rename."""
-    return path.with_name(path.name + ".new")
+class _SharedDisk(Disk):
+    """Writes outside the data_dir, where a predictable name could be another file or a symlink."""
+
+    def __init__(self, mode: int) -> None:
+        self._mode = mode
+
+    def create(self, path: Path) -> int:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
+        os.fchmod(fd, self._mode)  # The umask does not apply here.
+        return fd
+
+    def temp_path(self, path: Path) -> Path:
+        return path.parent / f".{path.name}.{os.urandom(4).hex()}"
+
+
+def write_atomically(path: str | Path, data: bytes, mode: int = FILE_MODE) -> None:
+    """Replace a file that the operator named, in any directory. Raise OperatorError on failure."""
+    try:
+        with contextlib.suppress(NotDurableError):  # A write-only directory cannot be synced.
+            _SharedDisk(mode).replace(Path(path), data)
+    except OSError as error:
+        raise OperatorError(f"cannot write {path}: {error.strerror}") from None
 
 
 class CorruptFileError(Exception):

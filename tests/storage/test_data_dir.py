@@ -10,9 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from lb.errors import StartError
+from lb.errors import OperatorError, StartError
 from lb.registry import Registry, to_dict
-from lb.storage.atomic_file import CorruptFileError, Disk, decode_checksummed, encode_checksummed
+from lb.storage.atomic_file import (
+    CorruptFileError,
+    Disk,
+    decode_checksummed,
+    encode_checksummed,
+    write_atomically,
+)
 from lb.storage.data_dir import LOCK_FILE, load_or_store_name, lock_data_dir
 
 
@@ -180,3 +186,16 @@ def test_damaged_name_is_reported(tmp_path: Path) -> None:
 
     with pytest.raises(StartError, match=r"cannot load .*node\.json"):
         load_or_store_name(tmp_path, "a")
+
+
+def test_writing_outside_the_data_dir_sets_the_mode_and_touches_no_other_file(tmp_path: Path) -> None:
+    (tmp_path / "x.new").write_text("unrelated")
+    (tmp_path / "directory").mkdir()
+
+    write_atomically(tmp_path / "x", b"data", 0o666)
+    with pytest.raises(OperatorError, match=r"cannot write .*directory: Is a directory"):
+        write_atomically(tmp_path / "directory", b"data")
+
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["directory", "x", "x.new"]
+    assert (tmp_path / "x").read_bytes() == b"data"
+    assert (tmp_path / "x").stat().st_mode & 0o777 == 0o666

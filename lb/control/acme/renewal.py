@@ -36,7 +36,7 @@ from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
 from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
 from lb.registry.locks import acme_lock_name
-from lb.storage.atomic_file import Disk, NotDurableError, temp_path
+from lb.storage.atomic_file import Disk, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.json_types import JsonDict
 
@@ -460,7 +460,7 @@ def _reserve_disk_space(*files: str) -> None:
     """Reserve disk space before ordering, because CAs also rate-limit issued certificates."""
     for path in map(Path, files):
         path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
-        Disk().write(temp_path(path), bytes(RESERVED_BYTES))
+        Disk().write(Disk().temp_path(path), bytes(RESERVED_BYTES))
 
 
 def _write_cert_and_key(cert: str, key: str, pem: bytes) -> None:
