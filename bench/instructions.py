@@ -29,7 +29,8 @@ from typing import Any, Final
 
 from hpack import Encoder
 
-from lb.http2.translate import PREFACE, lines_to_fields
+from lb.http2.sender import PREFACE
+from lb.http2.translate import lines_to_fields
 from lb.ipc.shared_table import SharedTables
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig

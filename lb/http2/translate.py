@@ -21,7 +21,6 @@ from lb.http1.parser import SPECIAL_REQUEST_HEADERS
 from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
-PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 Fields = list[tuple[bytes, bytes]]
 

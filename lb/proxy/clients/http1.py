@@ -51,7 +51,7 @@ from lb.http1.framing import (
 )
 from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX
 from lb.http1.start_lines import validate_partial_request
-from lb.http2.translate import PREFACE
+from lb.http2.sender import PREFACE
 from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
