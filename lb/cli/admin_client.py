@@ -1,14 +1,15 @@
 """
 The CLI's admin API client: finds the instance, sends requests and maps errors to exit codes.
 
-It uses `plain_http` to keep startup fast. It never retries automatically: writes are safe to
-repeat, but the user or script should know when that happens.
+It never retries automatically: writes are safe to repeat, but the user or script should know when
+that happens. `http.client` and `ssl` are slow to import, so they are imported on first use.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import socket
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -19,7 +20,6 @@ import click
 
 from lb import __version__
 from lb.cli.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
-from lb.cli.http_client import BadResponseError, HttpConnection, connect
 from lb.cli.options import QUERY_META_KEY, get_option
 from lb.errors import ExitCode, OperatorError, UsageError
 from lb.support.host_port import join_host_port, split_host_port
@@ -27,9 +27,8 @@ from lb.support.safe_open import read_regular_file
 from lb.support.sanitize import sanitize
 
 if TYPE_CHECKING:
-    import socket
     import ssl
-    from http.client import HTTPResponse
+    from http.client import HTTPConnection, HTTPResponse
 
 # Write options that are sent as headers.
 OPTION_HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
@@ -164,47 +163,31 @@ class AdminClient:
         self, path: str, query: Query, headers: dict[str, str], read_timeout_s: float
     ) -> Iterator[HTTPResponse]:
         """Open an event stream. `read_timeout_s` is the read timeout, in seconds."""
-        from http.client import HTTPConnection, HTTPException  # noqa: PLC0415 - see `plain_http`
-
         all_headers = {**_default_headers(), "Accept": "text/event-stream", **headers}
-        name = "localhost" if self.address.startswith("unix:") else self.address
-        with closing(HTTPConnection(name)) as connection:
-            connection.sock = self._connect_socket(read_timeout_s)
-            try:
+        with closing(self._open_connection(read_timeout_s)) as connection:
+            with self._convert_errors("GET"):
                 connection.request("GET", self.base_path + _build_target(path, query), headers=all_headers)
                 response = connection.getresponse()
-            except (OSError, HTTPException) as error:
-                raise self._no_response_error("GET", error) from None
-            if response.status >= 400:
-                parsed = _parse_json(response.read(RESPONSE_BYTES_MAX), self.address)
-                raise ProblemError(response.status, parsed if isinstance(parsed, dict) else {})
+                if response.status >= 400:
+                    parsed = _parse_json(_read_body(response), self.address)
+                    raise ProblemError(response.status, parsed if isinstance(parsed, dict) else {})
             yield response
 
     def _send_request(
         self, method: str, target: str, body: dict[str, Any] | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[int, Any]:
         all_headers = {**_default_headers(), "Accept": "application/json", **headers}
-        data = b""
+        data = None
         if body is not None:
             data = json.dumps(body).encode()
             all_headers["Content-Type"] = "application/json"
-        with ExitStack() as stack:
-            connection = stack.enter_context(self._open_connection(timeout_s))
+        with closing(self._open_connection(timeout_s)) as connection:
             if self.secure and method != "GET":
-                self._probe_before_write(connection, all_headers)
-                if connection.will_close:
-                    connection = stack.enter_context(self._open_connection(timeout_s))
-            try:
-                status, raw = connection.request(
-                    method, self.base_path + target, all_headers, data, RESPONSE_BYTES_MAX
-                )
-            except (OSError, BadResponseError) as error:
-                raise self._no_response_error(method, error) from None
-            except ValueError:
-                raise UsageError(
-                    "an option contains a character that is not allowed in an HTTP header",
-                    "use only printable ASCII characters",
-                ) from None
+                # In TLS 1.3, a client learns that its certificate was rejected only when it first
+                # reads. If that happened on a write, the outcome would be reported as unknown.
+                self._round_trip(connection, "GET", "/livez", None, all_headers)
+                connection.sock = connection.sock or self._connect_socket(timeout_s)  # A proxy may close it.
+            status, raw = self._round_trip(connection, method, target, data, all_headers)
         parsed = _parse_json(raw, self.address)
         if status >= 400:
             return status, parsed
@@ -214,8 +197,47 @@ class AdminClient:
         result.address = self.address
         return status, result
 
-    def _open_connection(self, timeout_s: float) -> closing[HttpConnection]:
-        return closing(HttpConnection(self._connect_socket(timeout_s), self.address))
+    def _round_trip(
+        self,
+        connection: HTTPConnection,
+        method: str,
+        target: str,
+        data: bytes | None,
+        headers: dict[str, str],
+    ) -> tuple[int, bytes]:
+        with self._convert_errors(method):
+            if any(char < " " for value in headers.values() for char in value):
+                raise ValueError("http.client would send a folded header")
+            connection.request(method, self.base_path + target, data, headers)
+            with connection.getresponse() as response:
+                return response.status, _read_body(response)
+
+    @contextmanager
+    def _convert_errors(self, method: str) -> Iterator[None]:
+        """Convert the errors of sending a request and reading its response to errors with a hint."""
+        from http.client import HTTPException, InvalidURL  # noqa: PLC0415
+
+        try:
+            yield
+        except OSError as error:
+            raise self._no_response_error(method, str(error) or type(error).__name__, error) from None
+        except (ValueError, InvalidURL):
+            raise UsageError(
+                "an option contains a character that is not allowed in an HTTP header",
+                "use only printable ASCII characters",
+            ) from None
+        except HTTPException as error:  # Its text may quote the server, so it is not printed.
+            raise self._no_response_error(
+                method, "the response is truncated or not valid HTTP", error
+            ) from None
+
+    def _open_connection(self, timeout_s: float) -> HTTPConnection:
+        from http.client import HTTPConnection  # noqa: PLC0415
+
+        sock = self._connect_socket(timeout_s)
+        connection = HTTPConnection("localhost" if self.address.startswith("unix:") else self.address)
+        connection.sock, connection.auto_open = sock, 0  # It would reconnect without TLS.
+        return connection
 
     def _connect_socket(self, timeout_s: float) -> socket.socket:
         context = None
@@ -224,7 +246,7 @@ class AdminClient:
             ca = self.ca or ("" if self.pinned_cert else os.environ.get("LB_CA", ""))
             context = make_tls_context(self.pinned_cert, ca)
         try:
-            return connect(self.address, timeout_s, context)
+            return _connect(self.address, timeout_s, context)
         except (OSError, UnicodeError) as error:
             raise self._connect_error(error) from None
 
@@ -250,20 +272,7 @@ class AdminClient:
             "check that the instance is running, or set its address with --admin, $LB_ADMIN or admin.address",
         )
 
-    def _probe_before_write(self, connection: HttpConnection, headers: dict[str, str]) -> None:
-        """
-        Check with a GET that the server accepts this connection, before sending a write.
-
-        In TLS 1.3, a client learns that its certificate was rejected only when it first reads. If
-        that happened on a write, the outcome would have to be reported as unknown.
-        """
-        try:
-            connection.request("GET", f"{self.base_path}/livez", headers, b"", RESPONSE_BYTES_MAX)
-        except (OSError, BadResponseError) as error:
-            raise self._no_response_error("GET", error) from None
-
-    def _no_response_error(self, method: str, error: Exception) -> OperatorError:
-        reason = str(error) or type(error).__name__
+    def _no_response_error(self, method: str, reason: str, error: Exception) -> OperatorError:
         if method == "GET":
             hint = ""
             if self.secure:
@@ -282,6 +291,35 @@ class AdminClient:
         )
 
 
+def _connect(address: str, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
+    """Connect to `host:port` or `unix:/path`. A TCP connection uses TLS if `context` is given."""
+    with ExitStack() as on_error:
+        if address.startswith("unix:"):
+            sock = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            sock.settimeout(timeout_s)
+            sock.connect(address.removeprefix("unix:"))
+        else:
+            host, port = split_host_port(address)
+            sock = on_error.enter_context(socket.create_connection((host, int(port)), timeout_s))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if context is not None:
+                sock = context.wrap_socket(sock, server_hostname=host)
+        on_error.pop_all()
+    return sock
+
+
+def _read_body(response: HTTPResponse) -> bytes:
+    """Read a whole response body. Raise ConnectionError if it is truncated or too large."""
+    body = response.read(RESPONSE_BYTES_MAX + 1)
+    if len(body) > RESPONSE_BYTES_MAX:
+        raise ConnectionError("the response is too large")
+    if response.length:  # `read` with a limit does not check Content-Length.
+        raise ConnectionError("the connection closed in the middle of the response")
+    if response.length is None and not response.chunked and "Content-Length" in response.headers:
+        raise ConnectionError("the response has an invalid Content-Length")
+    return body
+
+
 def _build_target(path: str, query: Query) -> str:
     params = {name: "true" if value is True else value for name, value in query.items() if value}
     return f"{path}?{urlencode(params)}" if params else path
@@ -295,7 +333,7 @@ def _default_headers() -> dict[str, str]:
 
 def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
     """Return the client TLS context, with the trusted CAs and any client certificate."""
-    import ssl  # noqa: PLC0415 - see `plain_http`
+    import ssl  # noqa: PLC0415
 
     from lb.net.tls import new_context  # noqa: PLC0415
 
