@@ -15,6 +15,7 @@ from lb.http.static_paths import accepted_encodings
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
 from lb.proxy.static.file_cache import FileCache, MissingFile
+from lb.support.file_stamp import file_stamp
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def test_long_request_values_are_parsed_quickly() -> None:
 def test_event_loop_avoids_lookups_in_directories_that_may_be_uncached(tmp_path: Path) -> None:
     loop = asyncio.new_event_loop()
     directory = FileCache(loop, Files(str(tmp_path)), ())
-    missing = directory._missing["a"] = MissingFile("a", str(tmp_path)(str(tmp_path)))
+    missing = directory._missing["a"] = MissingFile("a", str(tmp_path), file_stamp(str(tmp_path)))
     began = missing.used_at
     loop.close()
 
