@@ -270,7 +270,9 @@ class Route:
         hosts: Exact names or `*.suffix`, in lower case.
         path: `/v1` (a prefix of whole segments), `=/x` (exact), `~^/x$` (a regular expression), or
             None for any path.
-        headers: Pairs of a lower-case name and an exact value.
+        headers: Pairs of a lower-case name and a pattern (see `lb.http.value_patterns`).
+        cookies: Pairs of a cookie name and a pattern.
+        query: Pairs of a decoded query parameter name and a pattern.
         split: Pairs of an upstream and its fraction, in config order. The fractions sum to 1.
     """
 
@@ -290,6 +292,16 @@ class Route:
     plugins: tuple[PluginUse, ...] = ()
     files: Files | None = None
     cache: RouteCache | None = None
+    cookies: tuple[tuple[str, str], ...] = ()
+    query: tuple[tuple[str, str], ...] = ()
+
+    def value_patterns(self) -> list[tuple[str, str]]:
+        """Return the patterns for headers (by name), `cookie:NAME` and `query:NAME`."""
+        return [
+            *self.headers,
+            *((f"cookie:{name}", pattern) for name, pattern in self.cookies),
+            *((f"query:{name}", pattern) for name, pattern in self.query),
+        ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from lb.config.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
+from lb.http.value_patterns import RequestValues, ValueLookup
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.model import UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
@@ -40,6 +41,15 @@ class ExplainRequest:
     headers: Headers = ()
     listener: str = ""
     client: str = ""
+
+    def values(self) -> ValueLookup:
+        """Return the lookup for headers, cookies and query parameters that a worker would use."""
+        headers = list(self.headers)
+        url = urlsplit(self.url if "://" in self.url or self.url[:1] == "/" else f"//{self.url}")
+        if url.netloc and not any(name.lower() == "host" for name, _ in headers):
+            headers.append(("Host", url.netloc.rpartition("@")[2]))
+        block = "".join(f"\r\n{name}: {value}" for name, value in headers).encode(errors="replace")
+        return RequestValues(block, encode_non_ascii(f"/?{url.query}".encode(errors="replace"))).get
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,9 +127,7 @@ def explain_request(
         because = "the client is temporarily blocked; see `lb client list`"
         return result | {"answer": "refuse", "status": 403, "reason": because}
 
-    def values(name: str) -> list[str]:
-        return [value for given, value in request.headers if given.lower() == name]
-
+    values = request.values()
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
     try:
         path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from lb.http.file_guards import FileRequest, GuardTable
 from lb.http.static_paths import HTML_SUFFIX, INDEX, mount_prefix, resolve_file_name
+from lb.http.value_patterns import ValueLookup
 from lb.model import Route, WorkerConfig
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
@@ -17,7 +18,7 @@ _NO_UPSTREAM: Final[dict[str, Any]] = {"upstream": None, "split": None, "candida
 
 
 async def add_file_lookup(
-    result: dict[str, Any], config: WorkerConfig, headers: Sequence[tuple[str, str]] = ()
+    result: dict[str, Any], config: WorkerConfig, values: ValueLookup
 ) -> dict[str, Any]:
     """Add the result of the file lookup to an explanation, if its route serves static files."""
     names = [  # One entry per path of the route; at most one matches the request.
@@ -34,10 +35,6 @@ async def add_file_lookup(
     except TimeoutError:
         missing, file, real = "the disk did not respond in time", "", ""
     if not missing and result["method"] in ("GET", "HEAD"):
-
-        def values(wanted: str) -> list[str]:
-            return [value for given, value in headers if given.lower() == wanted]
-
         request = FileRequest(result["host"], result["path"], result["method"], values)
         table = await asyncio.to_thread(GuardTable, config, config.listeners)
         guards = table.for_route(result["listener"], route)

@@ -18,7 +18,7 @@ from lb.http import routing
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
-MATCH_KEYS: Final = ("listener", "host", "path", "method", "header")  # a route's match keys
+MATCH_KEYS: Final = ("listener", "host", "path", "method", "header", "cookie", "query")  # of a route
 
 SERVED_VARIABLE_ERROR = (
     "this value is sent to clients, so a rollout must not use an environment variable in it",
@@ -203,7 +203,7 @@ def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[F
         yield Finding(
             ("route", second),
             f"routes {quote_value(first)} and {quote_value(second)} match the same requests",
-            "give them a different host, path, method or header",
+            "give them a different host, path, method, header, cookie or query",
             at_key=True,
         )
 

@@ -34,6 +34,7 @@ METHODS = {
     for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE")
 }
 FORBIDDEN_METHODS = ("CONNECT", "PRI")  # never forwarded
+ANY_METHOD = ("*", ".*", "_", "ALL", "ANY")  # how other proxies spell "all methods"
 TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _PATH = re.compile(r"/[!-~]*")
 _PATH_SAFE_CHARS = "%/:@!$&'()*+,;=~?"
@@ -179,11 +180,16 @@ class Method(ValueType):
     def parse(self, value: object) -> str:
         """Accept any token except obvious typos, because methods are extensible."""
         text = self.require_str(value)
+        if text.upper() in ANY_METHOD:
+            raise value_error(
+                f"{quote_value(text)} is not an HTTP method", "omit method to match all methods"
+            )
         letters = "".join(sorted(text.upper()))
         guess = [METHODS[near] for near in get_close_matches(letters, METHODS, 1, cutoff=0.85)]
         if text in guess:
             return text
-        if guess or text in FORBIDDEN_METHODS or TOKEN.fullmatch(text) is None:
+        is_pattern = not set(text).isdisjoint("*|!~^$")  # Valid in a token, but in no real method.
+        if guess or is_pattern or text in FORBIDDEN_METHODS or TOKEN.fullmatch(text) is None:
             hint = suggest(guess[0]) if guess and not text.startswith("!") else ""
             if len(items := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
                 hint = _suggest_list(items)

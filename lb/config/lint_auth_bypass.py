@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from lb import model
 from lb.config.plugin_refs import PluginEntry
 from lb.config.schema import Config, Route
-from lb.http.routing import Match, Router, normalise_pattern
+from lb.http.routing import Match, Router, normalise_pattern, value_conditions
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
 AUTH_PLUGINS: Final = {
@@ -54,7 +55,9 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
         model.Listener(name, tuple(listener.address), listener.upstream)
         for name, listener in config.listener.items()
     ]
-    router = Router(build_match_routes(config), listeners, config.upstream)
+    router = Router(
+        [_without_regexes(each) for each in build_match_routes(config)], listeners, config.upstream
+    )
     for name, (route, paths) in protected.items():
         for path in paths:
             bypass = next(_find_bypasses(config, router, route, path), None)
@@ -70,6 +73,20 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
                 )
 
 
+def _without_regexes(route: model.Route) -> model.Route:
+    """
+    Make each regular expression for a value match its own source text.
+
+    The probe sends the text of each pattern as its value. It then also matches the other routes
+    that have the same regular expression.
+    """
+    headers, cookies, query = (
+        tuple((name, "=" + pattern[1:] if pattern[:1] == "~" else pattern) for name, pattern in pairs)
+        for pairs in (route.headers, route.cookies, route.query)
+    )
+    return replace(route, headers=headers, cookies=cookies, query=query)
+
+
 def _is_bypassable_prefix(path: str) -> bool:
     """Whether nginx would also match this prefix against the start of a longer name."""
     return path[0] == "/" and path[-1] != "/" and "." not in path.rpartition("/")[2]
@@ -81,7 +98,8 @@ def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
 
 def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> Iterator[tuple[str, str]]:
     """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
-    headers = {name.lower(): [value] for name, value in route.header.items()}
+    conditions = value_conditions(model.Route("", **route.conditions()))
+    values = {key: [pattern.text] for key, pattern in conditions}
     method = route.method[0] if route.method else "GET"
     for name, listener in config.listener.items():
         if route.listener and name not in route.listener:
@@ -90,7 +108,7 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
         for host in route.host or [""]:
             probe_host = host.lower().replace("*", "any")
             match = router.route(
-                name, probe_host, path + _PROBE_SUFFIX, method, lambda each: headers.get(each, [])
+                name, probe_host, path + _PROBE_SUFFIX, method, lambda each: values.get(each, [])
             )
             winner = config.route[match.route.name] if match.route is not None else None
             if not _is_shorter_match(match, path) or not required - _auth_kinds(

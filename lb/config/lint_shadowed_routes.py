@@ -8,6 +8,7 @@ from typing import Final
 
 from lb.config.schema import Route
 from lb.http.routing import normalise_pattern
+from lb.http.value_patterns import ValuePattern
 
 # `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
 # groups in which "|" is not a top-level alternation.
@@ -30,7 +31,9 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     catch_alls = {
         name: route
         for name, route in routes.items()
-        if route.host and set(route.paths()) <= {None, "/"} and not route.method and not route.header
+        if route.host
+        and set(route.paths()) <= {None, "/"}
+        and not (route.method or route.header or route.cookie or route.query)
     }
     for name, route in routes.items():
         if route.host or set(route.paths()) & {None, "/"}:
@@ -90,4 +93,9 @@ def _shadows(winner: Route, route: Route) -> bool:
         if wanted and not (given and set(given) <= set(wanted)):
             return False
     same_level = bool(winner.host) == bool(route.host) and set(route.host) <= set(winner.host)
-    return same_level and winner.header.items() <= route.header.items()
+    tables = ((winner.header, route.header), (winner.cookie, route.cookie), (winner.query, route.query))
+    return same_level and all(
+        name in given and ValuePattern(pattern).covers(ValuePattern(given[name]))
+        for wanted, given in tables
+        for name, pattern in wanted.items()
+    )

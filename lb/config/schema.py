@@ -31,7 +31,6 @@ from lb.config.admin import Admin, AdminTls, Token
 from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
     ErrorStatus,
-    HeaderName,
     HostPattern,
     Location,
     Method,
@@ -42,8 +41,9 @@ from lb.config.http_types import (
     UrlPath,
 )
 from lb.config.kubernetes import Kubernetes
+from lb.config.match_values import CookieName, MatchedHeaderName, MatchValue, ParameterName
 from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternals
-from lb.config.secrets import HeaderMatchValue, redact_passwords
+from lb.config.secrets import redact_passwords
 from lb.config.section import (
     Bool,
     Bytes,
@@ -492,8 +492,24 @@ class Route(Section):
         " another route matches them.",
         ["GET", "POST"],
     )
-    header: dict[Annotated[str, HeaderName()], Annotated[str, HeaderMatchValue()]] = setting(
-        {}, "Match only requests in which these headers have exactly these values.", {"x-canary": "1"}
+    header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, MatchValue()]] = setting(
+        {},
+        'Match only requests that have all of these headers. A value is exact, or a pattern: "a*" is a'
+        ' prefix, "*a" a suffix, "*a*" a substring, "*" any value, and "~^a+$" a regular expression in'
+        ' RE2 syntax. If an exact value looks like a pattern, put "=" in front of it.',
+        {"x-canary": "1"},
+        {"content-type": "application/grpc*"},
+    )
+    cookie: dict[Annotated[str, CookieName()], Annotated[str, MatchValue(source="cookie")]] = setting(
+        {},
+        "Match only requests that have all of these cookies. A value is exact, or a pattern as in header.",
+        {"canary": "always"},
+    )
+    query: dict[Annotated[str, ParameterName()], Annotated[str, MatchValue(source="query")]] = setting(
+        {},
+        "Match only requests that have all of these query parameters. A value is exact, or a pattern as"
+        " in header. Names and values are percent-decoded before matching.",
+        {"version": "2"},
     )
     upstream: Target | None = setting(
         None,
@@ -604,6 +620,8 @@ class Route(Section):
             "hosts": tuple(host.lower() for host in self.host),
             "methods": tuple(self.method),
             "headers": tuple((header.lower(), value) for header, value in self.header.items()),
+            "cookies": tuple(self.cookie.items()),
+            "query": tuple(self.query.items()),
         }
 
     def upstream_names(self) -> list[str]:

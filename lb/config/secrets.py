@@ -18,8 +18,7 @@ from typing import Any, Final
 from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
-from lb.config.value_types import REDACTED, Text, ValueType, is_number, redact_password, value_error
-from lb.http.routing import mask_header_value
+from lb.config.value_types import REDACTED, ValueType, is_number, redact_password, value_error
 from lb.support.safe_open import read_regular_file
 
 DUMP_PLAINTEXT: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
@@ -163,26 +162,6 @@ class PlainSecret(Secret):
     def parse(self, value: object) -> str:
         """Parse the secret. An empty string means that none is set."""
         return self.parse_one(value)
-
-
-@dataclass(frozen=True, slots=True)
-class HeaderMatchValue(Secret):
-    """A header value that a route matches, which may be a harmless word or a credential."""
-
-    description = "string"
-
-    def parse(self, value: object) -> str:
-        """Accept the value verbatim, including spaces."""
-        text = Text(allow_empty=True).parse(value)
-        if text == REDACTED:
-            raise value_error(
-                f"{REDACTED} is the placeholder for a redacted value", "replace it with the real value"
-            )
-        return text
-
-    def redact(self, value: str) -> str:
-        """Show the value only if it is too short to be a credential."""
-        return mask_header_value(value)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,8 @@ Makes a route that guards a file guard every URL that yields the file's content.
 
 The router matches URLs, but several URLs lead to one file: `/report`, `/report.html`,
 `/report.html.gz`, other percent-encodings, symlinks, rewrites, and other routes that serve the same
-directory. So before a file is sent, its other URLs are routed with the listener, host and headers
-of the request. If one of them belongs to a guard, the file is withheld.
+directory. So before a file is sent, its other URLs are routed with the listener, host, headers
+and query of the request. If one of them belongs to a guard, the file is withheld.
 
 A route is a guard if it has an access-control plugin that the serving route lacks, or returns an
 error status, or takes over the file's own URL. Deliberate exceptions are respected: a route does
@@ -21,9 +21,10 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from lb.http.paths import normalise_path
-from lb.http.routing import HeaderLookup, Router, host_matches, path_matches
+from lb.http.routing import Router, host_matches, path_matches
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.target import split_absolute_target
+from lb.http.value_patterns import ValueLookup
 from lb.model import Files, Listener, PluginUse, Route, WorkerConfig
 
 # Bundled plugins that do not control access. Any other plugin is assumed to.
@@ -40,7 +41,7 @@ class FileRequest:
 
     __slots__ = ("headers", "host", "method", "path")
 
-    def __init__(self, host: str, target: str, method: str, headers: HeaderLookup) -> None:
+    def __init__(self, host: str, target: str, method: str, headers: ValueLookup) -> None:
         if target[:1] != "/":
             target = split_absolute_target(target.encode())[1].decode()
         self.host = host

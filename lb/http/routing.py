@@ -1,12 +1,13 @@
 """
-Selects the route for a request from its listener, host, path, method and headers.
+Selects the route for a request from its listener, host, path, method, headers, cookies and query.
 
 The most specific matching route wins. Routes are ranked by these criteria, in order:
 
 1. Host: exact, longest wildcard, none.
 2. Path: exact, longest prefix, longest regular expression, "/", none.
-3. The number of other conditions (listener, methods, each header).
-4. Name.
+3. The number of other conditions (listener, methods, each header, cookie and query parameter).
+4. Their patterns: exact values, longest wildcard patterns, regular expressions, "*".
+5. Name.
 
 "/" ranks after regular expressions because it matches every path and would shadow them. Routes are
 sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
@@ -19,7 +20,7 @@ a rule.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final
@@ -33,16 +34,14 @@ from lb.http.paths import (
     normalise_path,
     strip_path_params,
 )
+from lb.http.value_patterns import PatternKind, ValueLookup, ValuePattern, mask_pattern
 from lb.model import Listener, Route
-
-HeaderLookup = Callable[[str], Sequence[str]]
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
 )
 AMBIGUOUS_ENCODING: Final = "the path matches a different route if its punctuation is percent-decoded"
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
-SECRET_LENGTH_MIN = 16  # A shorter header value is guessable, so it is not treated as a secret.
 HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
 
 
@@ -130,7 +129,7 @@ class Router:
             for listener in listeners
         }
 
-    def route(self, listener: str, host: str, path: str, method: str, headers: HeaderLookup) -> Match:
+    def route(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:
         """
         Route a request, and reject it if a backend could read it as belonging to another route.
 
@@ -139,7 +138,7 @@ class Router:
             host: The lower-case host, without a port.
             path: The normalised path, without a query.
             method: The method, as received.
-            headers: Returns all values of a header, given its lower-case name.
+            values: Returns the values of a header, cookie or query parameter.
 
         Raises:
             ClientError: Another interpretation of the path (see `disambiguate_path`), or the
@@ -147,24 +146,22 @@ class Router:
                 method, would select a different route.
         """
         if is_ambiguous_path(path):
-            path = self.disambiguate_path(listener, host, path, method, headers)
-        match = self.find(listener, host, path, method, headers)
+            path = self.disambiguate_path(listener, host, path, method, values)
+        match = self.find(listener, host, path, method, values)
         if "%" in path:
             decoded = decode_punctuation(path)
             if decoded != path:
                 # Most backends decode `%40` to `@`, so it must not avoid a route for `/@staff/`.
-                other = self.route(listener, host, decoded, method, headers)
+                other = self.route(listener, host, decoded, method, values)
                 if not match.is_equivalent(other) and not match.has_encoded_punctuation:
                     raise ClientError(400, AMBIGUOUS_ENCODING)
         if not method.isupper():
             upper = method.upper()
-            if not match.is_equivalent(self.find(listener, host, path, upper, headers)):
+            if not match.is_equivalent(self.find(listener, host, path, upper, values)):
                 raise ClientError(400, f"method names are case-sensitive: use {upper}")
         return match
 
-    def disambiguate_path(
-        self, listener: str, host: str, path: str, method: str, headers: HeaderLookup
-    ) -> str:
+    def disambiguate_path(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> str:
         """
         Choose which interpretation of an ambiguous path to route by.
 
@@ -175,31 +172,31 @@ class Router:
             ClientError: A server could read the path as that of another route, or removing the
                 parameters would bypass a plugin.
         """
-        match = self.find(listener, host, path, method, headers)
+        match = self.find(listener, host, path, method, values)
         if match.has_ambiguous_chars:
             return path
         stripped = strip_path_params(path)
         if stripped != path:
-            found = self.find(listener, host, stripped, method, headers)
+            found = self.find(listener, host, stripped, method, values)
             if not match.is_equivalent(found):
                 if match.has_plugin_missing_from(found):
                     raise ClientError(400, AMBIGUOUS_PATH)
                 match, path = found, stripped
         plain = normalise_aggressively(path)
-        if plain != path and not match.is_equivalent(self.find(listener, host, plain, method, headers)):
+        if plain != path and not match.is_equivalent(self.find(listener, host, plain, method, values)):
             raise ClientError(400, AMBIGUOUS_PATH)
         return path
 
-    def find(self, listener: str, host: str, path: str, method: str, headers: HeaderLookup) -> Match:
+    def find(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:
         """Return the match of exactly this path, without considering other readings of it."""
         table = self._tables.get(listener)
         if table is None:
             return NOT_FOUND
-        match = table.find(host, path, method, headers)
+        match = table.find(host, path, method, values)
         if match is not None:
             return match
         if table.has_methods:
-            allow = table.allowed_methods(host, path, headers)
+            allow = table.allowed_methods(host, path, values)
             if allow:
                 return Match(MatchKind.METHOD_NOT_ALLOWED, allow=allow)
         return table.default
@@ -209,18 +206,13 @@ class Router:
         table = self._tables.get(listener)
         return NOT_FOUND if table is None else table.constant_match
 
-    def has_header_conditions(self, listener: str) -> bool:
-        """Whether any route on the listener has a header condition."""
-        table = self._tables.get(listener)
-        return table is not None and table.has_headers
-
     def explain(
-        self, listener: str, host: str, path: str, method: str, headers: HeaderLookup
+        self, listener: str, host: str, path: str, method: str, values: ValueLookup
     ) -> list[MatchExplanation]:
         """Explain why each route does or does not match a request, in order of precedence."""
         name = host.removesuffix(".")
         return [
-            _explain_route(route, listener, name, path, method, headers)
+            _explain_route(route, listener, name, path, method, values)
             for route in sorted(self._routes, key=_route_precedence)
         ]
 
@@ -255,7 +247,7 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
             frozenset(route.hosts),
             normalise_pattern(route.path),
             frozenset(route.methods),
-            frozenset(route.headers),
+            frozenset((key, each.kind, each.text) for key, each in value_conditions(route)),
         )
         others = by_conditions.setdefault(conditions, [])
         for other in others:
@@ -267,6 +259,11 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
                 break
         others.append(route)
     return found
+
+
+def value_conditions(route: Route) -> list[tuple[str, ValuePattern]]:
+    """Return a route's header, cookie and query conditions, each with its `ValueLookup` key."""
+    return [(key, ValuePattern(pattern)) for key, pattern in route.value_patterns()]
 
 
 def normalise_pattern(pattern: str | None) -> str | None:
@@ -287,28 +284,30 @@ def normalise_pattern(pattern: str | None) -> str | None:
 
 
 class _Rule:
-    """The method and header conditions of a route, checked after host and path have matched."""
+    """The method and value conditions of a route, checked after host and path have matched."""
 
-    __slots__ = ("headers", "match", "methods", "rank", "unconditional")
+    __slots__ = ("match", "methods", "patterns", "rank", "unconditional")
 
     def __init__(self, route: Route) -> None:
         self.methods = frozenset(route.methods)
-        self.headers = route.headers
-        self.unconditional = not route.methods and not route.headers
-        self.rank = (-_count_conditions(route), route.name)
+        self.patterns = value_conditions(route)
+        for _, pattern in self.patterns:
+            pattern.compile()
+        self.unconditional = not route.methods and not self.patterns
+        self.rank = _rank_conditions(route)
         if route.respond is not None:
             self.match = Match(MatchKind.RESPOND, route)
         else:
             self.match = Match(MatchKind.FORWARD, route, route.upstream)
 
-    def matches(self, method: str, headers: HeaderLookup) -> bool:
+    def matches(self, method: str, values: ValueLookup) -> bool:
         return self.unconditional or (
             (not self.methods or method in self.methods)
-            and (not self.headers or self.matches_headers(headers))
+            and (not self.patterns or self.matches_values(values))
         )
 
-    def matches_headers(self, headers: HeaderLookup) -> bool:
-        return all(value in headers(name) for name, value in self.headers)
+    def matches_values(self, values: ValueLookup) -> bool:
+        return all(pattern.matches(values(key)) for key, pattern in self.patterns)
 
 
 _Rules = tuple[_Rule, ...]
@@ -345,10 +344,10 @@ class _PathTable:
         self._patterns = tuple((re.compile(pattern), rule) for pattern, rule in patterns)
         self._any = _sort_by_rank(root) + _sort_by_rank(anywhere)
 
-    def find(self, path: str, method: str, headers: HeaderLookup) -> Match | None:
+    def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
         rules = self._exact.get(path)
         if rules is not None:
-            match = _first_match(rules, method, headers)
+            match = _first_match(rules, method, values)
             if match is not None:
                 return match
         for length in self._lengths:
@@ -356,13 +355,13 @@ class _PathTable:
             if path[length : length + 1] in "/":
                 rules = self._prefixes.get(path[:length])
                 if rules is not None:
-                    match = _first_match(rules, method, headers)
+                    match = _first_match(rules, method, values)
                     if match is not None:
                         return match
         for pattern, rule in self._patterns:
-            if rule.matches(method, headers) and pattern.search(path):
+            if pattern.search(path) and rule.matches(method, values):
                 return rule.match
-        return _first_match(self._any, method, headers) if self._any else None
+        return _first_match(self._any, method, values) if self._any else None
 
     def rules_for_path(self, path: str) -> Iterator[_Rule]:
         yield from self._exact.get(path, ())
@@ -390,7 +389,6 @@ class _HostTable:
         "_suffixes",
         "constant_match",
         "default",
-        "has_headers",
         "has_methods",
     )  # fmt: skip
 
@@ -411,30 +409,29 @@ class _HostTable:
         self._any = _PathTable(anywhere) if anywhere else None
         self.default = default
         self.has_methods = any(route.methods for route in routes)
-        self.has_headers = any(route.headers for route in routes)
         self.constant_match: Match | None = None
         if not routes:
             self.constant_match = default
         elif self._any is not None and not exact and not suffixes:
             self.constant_match = self._any.constant_match()
 
-    def find(self, host: str, path: str, method: str, headers: HeaderLookup) -> Match | None:
+    def find(self, host: str, path: str, method: str, values: ValueLookup) -> Match | None:
         if self._exact or self._suffixes:
             if host[-1:] == ".":
                 host = host[:-1]
             paths = self._exact.get(host)
             if paths is not None:
-                match = paths.find(path, method, headers)
+                match = paths.find(path, method, values)
                 if match is not None:
                     return match
             if self._suffixes:
                 for paths in self._wildcard_tables(host):
-                    match = paths.find(path, method, headers)
+                    match = paths.find(path, method, values)
                     if match is not None:
                         return match
-        return self._any.find(path, method, headers) if self._any is not None else None
+        return self._any.find(path, method, values) if self._any is not None else None
 
-    def allowed_methods(self, host: str, path: str, headers: HeaderLookup) -> tuple[str, ...]:
+    def allowed_methods(self, host: str, path: str, values: ValueLookup) -> tuple[str, ...]:
         """Return the methods of all routes whose other conditions match, for the Allow header."""
         name = host.removesuffix(".")
         tables = [self._exact.get(name), *self._wildcard_tables(name), self._any]
@@ -442,7 +439,7 @@ class _HostTable:
         for paths in tables:
             if paths is not None:
                 for rule in paths.rules_for_path(path):
-                    if rule.matches_headers(headers):
+                    if rule.matches_values(values):
                         methods |= rule.methods
         return tuple(sorted(methods))
 
@@ -456,9 +453,9 @@ class _HostTable:
             dot = host.find(".", dot + 1)
 
 
-def _first_match(rules: _Rules, method: str, headers: HeaderLookup) -> Match | None:
+def _first_match(rules: _Rules, method: str, values: ValueLookup) -> Match | None:
     for rule in rules:
-        if rule.unconditional or rule.matches(method, headers):
+        if rule.unconditional or rule.matches(method, values):
             return rule.match
     return None
 
@@ -475,14 +472,23 @@ def _default_match(upstream: str | None) -> Match:
     return NOT_FOUND if upstream is None else Match(MatchKind.FORWARD, upstream=upstream)
 
 
-def _count_conditions(route: Route) -> int:
-    return bool(route.listeners) + bool(route.methods) + len(route.headers)
+def _rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
+    """Return the sort key for routes with the same host and path. The first route wins."""
+    patterns = [pattern for _, pattern in value_conditions(route)]
+    inexact = [each for each in patterns if each.kind is not PatternKind.EXACT]
+    return (
+        -(bool(route.listeners) + bool(route.methods) + len(patterns)),
+        len(inexact),
+        -sum(len(each.text) for each in inexact if each.kind is not PatternKind.REGEX),
+        sum(each.kind is PatternKind.PRESENT for each in inexact),
+        route.name,
+    )
 
 
 # --- Explaining -------------------------------------------------------------------------------
 
 
-def _route_precedence(route: Route) -> tuple[int, int, int, int, int, str]:
+def _route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, int, int, str]]:
     """Return a sort key for precedence, assuming that the route's most specific host matches."""
     longest = max((len(host) for host in route.hosts if host[:2] == "*."), default=0)
     exact = any(host[:2] != "*." for host in route.hosts)
@@ -490,26 +496,26 @@ def _route_precedence(route: Route) -> tuple[int, int, int, int, int, str]:
     path = normalise_pattern(route.path) or ""
     path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
     length = -len(path)
-    return host_class, -longest, path_class, length, -_count_conditions(route), route.name
+    return host_class, -longest, path_class, length, _rank_conditions(route)
 
 
 def _explain_route(
-    route: Route, listener: str, host: str, path: str, method: str, headers: HeaderLookup
+    route: Route, listener: str, host: str, path: str, method: str, values: ValueLookup
 ) -> MatchExplanation:
-    if mismatch := _describe_mismatch(route, listener, host, path, method, headers):
+    if mismatch := _describe_mismatch(route, listener, host, path, method, values):
         return MatchExplanation(route.name, False, mismatch)
     conditions = [
         *(f"listener {name}" for name in route.listeners if name == listener),
         *([f"host {host}"] if route.hosts else []),
         *([f"path {route.path}"] if route.path is not None else []),
         *([f"method {method}"] if route.methods else []),
-        *(f"header {name}: {mask_header_value(value)}" for name, value in route.headers),
+        *(f"{_describe_key(key)}: {mask_pattern(pattern)}" for key, pattern in route.value_patterns()),
     ]
     return MatchExplanation(route.name, True, ", ".join(conditions) or "the route matches all requests")
 
 
 def _describe_mismatch(
-    route: Route, listener: str, host: str, path: str, method: str, headers: HeaderLookup
+    route: Route, listener: str, host: str, path: str, method: str, values: ValueLookup
 ) -> str:
     """Describe the first condition of a route that fails, or return "" if all of them hold."""
     if not _applies_to_listener(route, listener):
@@ -520,18 +526,25 @@ def _describe_mismatch(
         return f"the route requires path {route.path}, not {path}"
     if route.methods and method not in route.methods:
         return f"the route requires method {' or '.join(route.methods)}, not {method}"
-    for name, value in route.headers:
-        if value not in headers(name):
-            return (
-                f"the route requires header {name} to be {mask_header_value(value)}, not "
-                f"{', '.join(headers(name)) or 'none'}"
-            )
+    return _describe_value_mismatch(route, values)
+
+
+def _describe_value_mismatch(route: Route, values: ValueLookup) -> str:
+    for key, source in route.value_patterns():
+        pattern, found = ValuePattern(source), values(key)
+        if not pattern.matches(found):
+            required = f"the route requires {_describe_key(key)} to {pattern.kind.value}"
+            if pattern.kind is PatternKind.PRESENT:
+                return required
+            shown = pattern.text if mask_pattern(source) == source else "***"
+            return f"{required} {shown}, not {', '.join(found) or 'none'}"
     return ""
 
 
-def mask_header_value(value: str) -> str:
-    """Return a route's expected header value for display, masked if it could be a secret."""
-    return value if len(value) < SECRET_LENGTH_MIN else "***"
+def _describe_key(key: str) -> str:
+    """Describe a `ValueLookup` key, as in "header accept" or "cookie session"."""
+    source, colon, name = key.partition(":")
+    return f"{'query parameter' if source == 'query' else source} {name}" if colon else f"header {key}"
 
 
 def normalise_host(value: bytes | None) -> str:

@@ -288,11 +288,11 @@ class LiveConfig:
         context: RouteContext,
         upstream: LiveUpstream | None,
     ) -> None:
-        """Cache a routing result, unless it depends on other headers or on a traffic split."""
+        """Cache a routing result that depends only on `route_key`, unless it is a traffic split."""
         _, host, method, path = route_key
         if not path or len(host or b"") + len(method) + len(path) > ROUTE_KEY_BYTES_MAX:
             return
-        if self.router.has_header_conditions(listener.name) or (route is not None and route.split):
+        if route is not None and route.split:
             return
         if len(self.route_cache) >= ROUTE_CACHE_MAX:
             self.route_cache.clear()

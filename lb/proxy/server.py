@@ -15,6 +15,7 @@ from lb.http.message import RequestFields, RequestHead, cookie_value, header_val
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
 from lb.http.target import split_absolute_target
+from lb.http.value_patterns import RequestValues
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
 from lb.model import Listener
@@ -263,7 +264,8 @@ class ProxyServer(Server):
         info = self._client_info(client, fields)
         normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
         normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
-        match = self._match_route(listener.name, method, normalised, fields)
+        values, host = RequestValues(fields.block, path), normalise_host(fields.host)
+        match = self.config.router.route(listener.name, host, normalised, method.decode("ascii"), values.get)
         route, name = match.route, match.upstream
         if route is not None and route.split:
             # If the request lacks the cookie or header, split by client address instead.
@@ -279,19 +281,10 @@ class ProxyServer(Server):
             key = self._hash_key(source, info, path, fields) if source else b""
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
-        if reply is None:
+        if reply is None and not values.used:
             self.config.cache_route(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
         _start_exchange(exchange, chain, key, reply)
-
-    def _match_route(self, listener: str, method: bytes, path: str, fields: RequestFields) -> Match:
-        block = fields.block
-
-        def values(name: str) -> list[str]:
-            return [value.decode("latin-1") for value in header_values(block, name.encode())]
-
-        host = normalise_host(fields.host)
-        return self.config.router.route(listener, host, path, method.decode("ascii"), values)
 
     def _client_info(self, client: Client, fields: RequestFields) -> ClientInfo:
         trust = self.config.trusted_proxies.get(client.listener.name)

@@ -32,6 +32,7 @@ from lb.http.static_paths import (
     mount_prefix,
     resolve_file_name,
 )
+from lb.http.value_patterns import RequestValues
 from lb.http1.framing import LengthBody
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
@@ -53,21 +54,6 @@ _NOT_FOUND: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
 _BUSY: Final = Reply(503, "resource_limited", "too many requests are waiting for disk I/O in this directory")
 TARGET_CACHED_MAX: Final = 256  # longest request target that is cached, in bytes
 _COMPLETE_BODY: Final = LengthBody(0)  # used when the whole body is passed with the headers
-
-
-class _TrackedHeaders:
-    """A request's headers. A decision that has read them cannot be reused for other requests."""
-
-    __slots__ = ("_block", "used")
-
-    def __init__(self, block: bytes) -> None:
-        self._block = block
-        self.used = False
-
-    def values(self, name: str) -> list[str]:
-        """Return the values of all headers with this lower-case name."""
-        self.used = True
-        return [value.decode("latin-1") for value in header_values(self._block, name.encode())]
 
 
 class StaticHandler:
@@ -216,9 +202,9 @@ class StaticHandler:
         allowed = self._allowed.get(key)
         if allowed is not None:
             return allowed
-        headers = _TrackedHeaders(head.fields.block)
+        headers = RequestValues(head.fields.block, head.target)
         guard = guards.find_guard(
-            FileRequest(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.values),
+            FileRequest(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get),
             variant.path[len(os.path.join(self._cache.settings.folder, "")) :],
             variant.real_path,
             variant.suffix,

@@ -1,0 +1,204 @@
+"""
+Matches the values of headers, cookies and query parameters against a route's patterns.
+
+Clients choose these values, so matching takes time linear in their length, and runs no Python code
+per value or per byte. Regular expressions use RE2, which never backtracks (decision 66).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from enum import Enum
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final
+
+from lb.http.message import header_values
+from lb.http.paths import percent_decode
+
+# Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
+ValueLookup = Callable[[str], Sequence[str]]
+
+SECRET_LENGTH_MIN: Final = 16  # A shorter value is guessable, so it is not treated as a secret.
+REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
+# The largest `n` in `{n}`. For `a.{n}b`, a client can make RE2 track `n` partial matches at each byte.
+REGEX_REPEAT_MAX: Final = 64
+REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
+NAMES_CACHED_MAX: Final = 256  # Compiled patterns. The names come from the config.
+
+_REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
+_COUNTED_REPEAT: Final = re.compile(r"(?<!\\x)\{([0-9]++)(?:,([0-9]*+))?\}")
+_TOKEN_RUN: Final = re.compile(r"[\w+/=-]+")
+_MEDIA_TYPE: Final = re.compile(r"(?:application|multipart|text)/[a-z+-]+")
+# A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
+_LITERAL_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})|%(?=0[Aa])")
+_TRAILING_BLANKS: Final = re.compile(rb"(?<![ \t])[ \t]++(?=\n)")
+
+
+class PatternKind(Enum):
+    """How a pattern compares a value. Each value is the verb that `lb explain` prints."""
+
+    EXACT = "be"
+    PREFIX = "start with"
+    SUFFIX = "end with"
+    SUBSTRING = "contain"
+    REGEX = "match"
+    PRESENT = "be present"
+
+
+class ValuePattern:
+    """
+    A pattern from a route's `header`, `cookie` or `query`.
+
+    The forms are `value` or `=value` (exact), `prefix*`, `*suffix`, `*substring*`, `*` (any value)
+    and `~regex`. `text` is the pattern without these marks.
+    """
+
+    __slots__ = ("_needle", "_regex", "kind", "text")
+
+    def __init__(self, pattern: str) -> None:
+        kind, text = _split_pattern(pattern)
+        self.kind = kind
+        self.text = text
+        self._regex: Any = None
+        start = "\n" if kind in (PatternKind.EXACT, PatternKind.PREFIX) else ""
+        end = "\n" if kind in (PatternKind.EXACT, PatternKind.SUFFIX) else ""
+        self._needle: str | None = start + text + end
+        if kind is PatternKind.REGEX and _REGEX_SYNTAX.search(text):
+            self._needle = None
+
+    def compile(self) -> None:
+        """Prepare the regular expression, if there is one. Raises ValueError if it is invalid."""
+        if self._needle is None and self._regex is None:
+            self._regex = _compile_regex(self.text)
+
+    def matches(self, values: Sequence[str]) -> bool:
+        """Whether any of the values matches. A value must not contain a line feed."""
+        if not values:
+            return False
+        lines = "\n".join(values)  # One search covers all values, however many a client sends.
+        if self._needle is not None:
+            return self._needle in f"\n{lines}\n"
+        self.compile()
+        return self._regex.search(lines.encode(errors="replace")) is not None
+
+    def covers(self, other: ValuePattern) -> bool:
+        """Whether this pattern is known to match every value that `other` matches."""
+        if other.kind is PatternKind.EXACT:
+            return self.matches([other.text])
+        if PatternKind.REGEX in (self.kind, other.kind):
+            return self.kind is PatternKind.PRESENT or (self.kind, self.text) == (other.kind, other.text)
+        return (self._needle or "") in (other._needle or "")
+
+
+def _split_pattern(pattern: str) -> tuple[PatternKind, str]:
+    if pattern[:1] in ("=", "~"):
+        return PatternKind.EXACT if pattern[0] == "=" else PatternKind.REGEX, pattern[1:]
+    if pattern == "*":
+        return PatternKind.PRESENT, ""
+    if pattern[:1] == "*":
+        if pattern[-1] == "*":
+            return PatternKind.SUBSTRING, pattern[1:-1]
+        return PatternKind.SUFFIX, pattern[1:]
+    return (PatternKind.PREFIX, pattern[:-1]) if pattern[-1:] == "*" else (PatternKind.EXACT, pattern)
+
+
+def _compile_regex(source: str) -> Any:
+    """Compile an expression that is applied to each line of its input."""
+    if not {r"\A", r"\z"}.isdisjoint(re.findall(r"\\.", source)):
+        raise ValueError(r"\A and \z are not supported; use ^ and $")
+    for bounds in _COUNTED_REPEAT.findall(source):
+        if any(float(each) > REGEX_REPEAT_MAX for each in bounds if each):
+            raise ValueError(f"a repetition count is above {REGEX_REPEAT_MAX}; use + or *")
+    re2 = import_module("re2")  # Only the processes that need the library pay for its memory.
+    options = re2.Options()
+    options.log_errors = False
+    options.never_capture = True
+    options.never_nl = True
+    options.max_mem = REGEX_MEMORY_MAX
+    try:
+        regex = re2.compile(b"(?m)" + source.encode(), options)
+    except re2.error as error:
+        # The rest of the message quotes the expression, which may contain a secret.
+        raise ValueError(error.args[0].decode(errors="replace").partition(":")[0]) from None
+    if regex.programsize > REGEX_SIZE_MAX:
+        raise ValueError("pattern too large")
+    return regex
+
+
+def mask_pattern(pattern: str) -> str:
+    """Return a pattern for display, or `***` if it could contain a secret."""
+    is_exact = _split_pattern(pattern)[0] is PatternKind.EXACT
+    words = [pattern] if is_exact else _TOKEN_RUN.findall(pattern)
+    is_secret = any(len(word) >= SECRET_LENGTH_MIN and not _MEDIA_TYPE.fullmatch(word) for word in words)
+    return "***" if is_secret else pattern
+
+
+class RequestValues:
+    """
+    The headers, cookies and query parameters of one request. Each is extracted at most once.
+
+    `block` holds the header lines, each preceded by CRLF. `target` is the request target.
+    """
+
+    __slots__ = ("_block", "_found", "_target")
+
+    def __init__(self, block: bytes, target: bytes) -> None:
+        self._block = block
+        self._target = target
+        self._found: dict[str, list[str]] | None = None
+
+    @property
+    def used(self) -> bool:
+        """Whether a value was looked up. If so, a decision may not hold for other requests."""
+        return self._found is not None
+
+    def get(self, key: str) -> list[str]:
+        """Return all values for a `ValueLookup` key, decoded as UTF-8."""
+        if self._found is None:
+            self._found = {}
+        values = self._found.get(key)
+        if values is None:
+            source, colon, name = key.partition(":")
+            if not colon:
+                lines = _join_lines(header_values(self._block, key.encode()))
+            elif source == "cookie":
+                lines = _cookie_lines(header_values(self._block, b"cookie"), name)
+            else:
+                lines = _query_lines(self._target.partition(b"?")[2], name)
+            values = self._found[key] = lines.decode(errors="replace").split("\n")[1:-1]
+        return values
+
+
+def _join_lines(values: list[bytes]) -> bytes:
+    """Return the values with a line feed before, between and after them."""
+    return b"\n".join([b"", *values, b""])
+
+
+def _cookie_lines(headers: list[bytes], name: str) -> bytes:
+    """Return the values of all cookies `name`, without enclosing quotes (RFC 6265 4.1.1)."""
+    lines = _join_lines(_cookie_pattern(name).findall(b";" + b";".join(headers)))
+    return _TRAILING_BLANKS.sub(b"", lines).replace(b'\n"', b"\n").replace(b'"\n', b"\n")
+
+
+@lru_cache(maxsize=NAMES_CACHED_MAX)
+def _cookie_pattern(name: str) -> re.Pattern[bytes]:
+    return re.compile(rb";[ \t]*+%b[ \t]*+=[ \t]*+([^;]*)" % re.escape(name.encode()))
+
+
+def _query_lines(query: bytes, name: str) -> bytes:
+    """Return the values of all parameters `name`, decoded as a backend decodes a form."""
+    lines = _join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" ")
+    if b"%" not in lines:
+        return lines
+    return percent_decode(_LITERAL_PERCENT.sub("%25", lines.decode(errors="replace")))
+
+
+@lru_cache(maxsize=NAMES_CACHED_MAX)
+def _parameter_pattern(name: str) -> re.Pattern[bytes]:
+    """Match every spelling of a parameter's name, so that `%64ebug` cannot avoid a rule for `debug`."""
+    spellings = b"".join(
+        b"(?>(?i:%%%02x)|%b)" % (byte, re.escape(bytes([byte]).replace(b" ", b"+"))) for byte in name.encode()
+    )
+    return re.compile(rb"&%b(?:=|(?![^&]))([^&]*)" % spellings)
