@@ -164,9 +164,9 @@ class RequestValues:
             if not colon:
                 lines = _join_lines(header_values(self._block, key.encode()))
             elif source == "cookie":
-                lines = _cookie_lines(header_values(self._block, b"cookie"), name)
+                lines = _cookie_lines(header_values(self._block, b"cookie"), name.encode())
             else:
-                lines = _query_lines(self._target.partition(b"?")[2], name)
+                lines = _query_lines(self._target.partition(b"?")[2], name.encode())
             values = self._found[key] = lines.decode(errors="replace").split("\n")[1:-1]
         return values
 
@@ -176,18 +176,18 @@ def _join_lines(values: list[bytes]) -> bytes:
     return b"\n".join([b"", *values, b""])
 
 
-def _cookie_lines(headers: list[bytes], name: str) -> bytes:
+def _cookie_lines(headers: list[bytes], name: bytes) -> bytes:
     """Return the values of all cookies `name`, without enclosing quotes (RFC 6265 4.1.1)."""
     lines = _join_lines(_cookie_pattern(name).findall(b";" + b";".join(headers)))
     return _TRAILING_BLANKS.sub(b"", lines).replace(b'\n"', b"\n").replace(b'"\n', b"\n")
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
-def _cookie_pattern(name: str) -> re.Pattern[bytes]:
-    return re.compile(rb";[ \t]*+%b[ \t]*+=[ \t]*+([^;]*)" % re.escape(name.encode()))
+def _cookie_pattern(name: bytes) -> re.Pattern[bytes]:
+    return re.compile(rb";[ \t]*+%b[ \t]*+=[ \t]*+([^;]*)" % re.escape(name))
 
 
-def _query_lines(query: bytes, name: str) -> bytes:
+def _query_lines(query: bytes, name: bytes) -> bytes:
     """Return the values of all parameters `name`, decoded as a backend decodes a form."""
     lines = _join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" ")
     if b"%" not in lines:
@@ -196,9 +196,9 @@ def _query_lines(query: bytes, name: str) -> bytes:
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
-def _parameter_pattern(name: str) -> re.Pattern[bytes]:
+def _parameter_pattern(name: bytes) -> re.Pattern[bytes]:
     """Match every spelling of a parameter's name, so that `%64ebug` cannot avoid a rule for `debug`."""
     spellings = b"".join(
-        b"(?>(?i:%%%02x)|%b)" % (byte, re.escape(bytes([byte]).replace(b" ", b"+"))) for byte in name.encode()
+        b"(?>(?i:%%%02x)|%b)" % (byte, re.escape(bytes([byte]).replace(b" ", b"+"))) for byte in name
     )
     return re.compile(rb"&%b(?:=|(?![^&]))([^&]*)" % spellings)
