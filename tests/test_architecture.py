@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
 FUNCTION_LINES_MAX = 60
 BOOLS_MAX = 3
-CIRCLE_MAX = 6
+CYCLE_FILES_MAX = 2  # For example, a connection and its pool.
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
 LONG_FILES: dict[str, str] = {
@@ -272,26 +272,29 @@ def test_there_are_no_import_cycles() -> None:
         pytest.fail(" <- ".join(error.args[1]))
 
 
-@pytest.mark.parametrize("folder", ["lb/proxy", "lb/cluster"])
-def test_type_only_import_cycles_are_small(folder: str) -> None:
-    """Only a few modules may depend on each other, even through type annotations."""
-    graph = {
-        source.module: {each.name for each in imports_of(source)} & set(modules())
-        for source in sources(folder)
-    }
+def cycles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
+    """Return each largest group of modules that all import each other, directly or indirectly."""
 
-    def known(start: str) -> set[str]:
+    def reachable(start: str) -> set[str]:
         found, left = set[str](), [start]
         while left:
-            new = graph.get(left.pop(), set()) - found
+            new = graph[left.pop()] - found
             found |= new
             left += new
         return found
 
-    reach = {name: known(name) for name in graph}
-    for name, all_known in reach.items():
-        circle = sorted(each for each in all_known if name in reach.get(each, ()))
-        assert len(circle) <= CIRCLE_MAX, " ".join(circle)
+    reach = {name: reachable(name) for name in graph}
+    return {frozenset(each for each in reach[name] if name in reach[each]) for name in graph} - {frozenset()}
+
+
+def test_type_only_import_cycles_span_at_most_two_files() -> None:
+    """To break a larger cycle, declare a small protocol in the module that only needs the type."""
+    graph = {
+        source.module: {each.name for each in imports_of(source)} & set(modules()) for source in sources("lb")
+    }
+
+    large = sorted(sorted(cycle) for cycle in cycles(graph) if len(cycle) > CYCLE_FILES_MAX)
+    assert not large, "\n".join(" ".join(cycle) for cycle in large)
 
 
 def closure(start: str) -> dict[str, str]:
@@ -600,6 +603,12 @@ def test_imports_are_detected_anywhere_in_a_file(text: str, typing_only: bool) -
     assert [(found.name, found.typing_only) for found in imports_of(example(text))] == [
         ("lb.cli", typing_only)
     ]
+
+
+def test_cycles_that_share_a_file_count_as_one() -> None:
+    graph = {"a": {"b"}, "b": {"a", "c"}, "c": {"b", "d"}, "d": {"e"}, "e": {"d"}, "f": {"a"}}
+
+    assert cycles(graph) == {frozenset("abc"), frozenset("de")}
 
 
 def test_methods_and_booleans_are_detected() -> None:

@@ -16,20 +16,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
+from lb.cluster.member_state import MemberState
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, bumped_revision
-
-if TYPE_CHECKING:
-    from lb.cluster.member import ClusterMember
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,10 +162,22 @@ JOIN_TIMEOUT_S = 15.0  # A join may have to commit two membership changes.
 DEFAULT_ELECTION: ElectionAlgorithm = "paxos"  # Default election algorithm of a new cluster.
 
 
+class BootstrapHost(MemberState, Protocol):
+    """The part of `ClusterMember` that `Bootstrap` uses."""
+
+    bootstrap: Bootstrap  # The active bootstrap. One that has been replaced must stop.
+
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait up to `seconds` for `condition`, and return whether it became true."""
+
+    async def start_replica(self, identity: MemberIdentity, *, is_restart: bool = False) -> bool:
+        """Open the embedded log and start a replica as `identity`."""
+
+
 class Bootstrap:
     """Bootstraps or joins a cluster. Disaster recovery also uses it to bootstrap again."""
 
-    def __init__(self, cluster: ClusterMember) -> None:
+    def __init__(self, cluster: BootstrapHost) -> None:
         self.waiting = Wait()
         self.cluster_exists = True  # A cluster already exists. Assumed until the first queries finish.
         self.any_responded = False  # At least one instance has responded.

@@ -19,12 +19,11 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from typing import TypeAlias
 
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.proposals import NoQuorum, NotStored, check_entry_size, unknown_outcome_error
-from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, RaftReplica, ReplicaCallbacks
+from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.replay import (
     BATCH_HEADER_BYTES,
     Batch,
@@ -635,7 +634,3 @@ class JournalReplica:
     @property
     def _leader_last_contact(self) -> float:
         return self.last_contact.get(self._replay.leader, self.role_changed_at)
-
-
-# The replica interface that `Group` uses, backed by the embedded log or by an external store.
-AnyReplica: TypeAlias = RaftReplica | JournalReplica

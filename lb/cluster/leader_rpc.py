@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from typing import Concatenate, ParamSpec
 
-from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
 from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
+from lb.cluster.replica import Replica
 from lb.cluster.transport.peers import (
     CallRefused,
     PeerIdentity,
@@ -160,7 +160,7 @@ class LeaderRpc:
             f"{target.name} did not become the leader in time", "run `lb cluster status` for details"
         )
 
-    def require_leader(self) -> tuple[AnyReplica, LeaderTasks]:
+    def require_leader(self) -> tuple[Replica, LeaderTasks]:
         """Return the replica and its leader tasks. Raise NoQuorum unless this is the leader."""
         replica, leader_tasks = self._cluster.replica, self._cluster.leader_tasks
         if replica is None or leader_tasks is None or not replica.is_leader:

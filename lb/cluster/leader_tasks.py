@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from lb.cluster.feature_level import ROLLBACK_WINDOW_S, common_feature_level
-from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
+from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.membership import VOTERS_MAX, MemberChange
 from lb.raft.messages import NO_MEMBER
@@ -59,7 +59,7 @@ class LeaderTasks:
 
     def __init__(
         self,
-        replica: AnyReplica,
+        replica: Replica,
         voters: int,
         own_name: str,
         reports: Callable[[], Mapping[str, MemberReport]],

@@ -16,22 +16,22 @@ import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
 from lb.cluster.bootstrap import Bootstrap, choose_peer_address
 from lb.cluster.divergence import DivergenceCheck
-from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.last_known_good import ActiveRegistry
 from lb.cluster.leader_logging import LeaderChangeLogger
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
+from lb.cluster.member_state import HaltReason
 from lb.cluster.peer_diagnosis import ClusterLocation
 from lb.cluster.proposals import NoQuorum, NotStored, OnChange
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry, BadStateError
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
@@ -72,14 +72,6 @@ PROMOTION_WAIT_S: Final = 60.0  # Maximum time after startup that having no vote
 OnApplied = Callable[[Sequence[AppliedEntry]], None]
 
 
-@dataclass(frozen=True, slots=True)
-class HaltReason:
-    """Why this instance is not participating: a `status.ClusterState`, and details with advice."""
-
-    state: str
-    detail: str
-
-
 class ClusterMember:
     """
     This instance's view of its cluster. Call `open`, then `serve`, and finally `close`.
@@ -99,7 +91,7 @@ class ClusterMember:
         self.config = config
         self.wall = wall
         self.files = IdentityFiles(data_dir)
-        self.replica: AnyReplica | None = None
+        self.replica: Replica | None = None
         self.leader_tasks: LeaderTasks | None = None
         self.peers: PeerTransport | None = None
         self.identity: MemberIdentity | None = None
@@ -378,7 +370,7 @@ class ClusterMember:
             on_halted=self._on_halted,
         )
 
-    def activate_replica(self, identity: MemberIdentity, replica: AnyReplica) -> None:
+    def activate_replica(self, identity: MemberIdentity, replica: Replica) -> None:
         """Make `replica` the active replica and start its leader tasks."""
         self.identity, self.replica = identity, replica
         config = self.config()
@@ -532,7 +524,7 @@ class ClusterMember:
         """Register a callback for applied entries that changed the revision, in log order."""
         self._on_applied.append(on_applied)
 
-    def require_replica(self) -> AnyReplica:
+    def require_replica(self) -> Replica:
         """Return the replica. Raise NoQuorum if this instance is not participating."""
         if self.halted is not None:
             raise NoQuorum(

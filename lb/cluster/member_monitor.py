@@ -6,17 +6,28 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from lb.cluster.bootstrap import Bootstrap
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.leader_tasks import MemberReport
-from lb.cluster.peer_diagnosis import MemberDiagnosis, diagnose_from_report, probe_member
+from lb.cluster.member_identity import MemberIdentity
+from lb.cluster.member_state import MemberState
+from lb.cluster.peer_diagnosis import ClusterLocation, MemberDiagnosis, diagnose_from_report, probe_member
 from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, NotStored, RefusedError, UnknownOutcome
-from lb.registry import Actor, BumpRevision, Member, MoveMember, RaiseFeatureLevel, SetElection
-
-if TYPE_CHECKING:
-    from lb.cluster.member import ClusterMember
+from lb.cluster.replica import Replica
+from lb.registry import (
+    Actor,
+    BumpRevision,
+    Command,
+    Member,
+    MoveMember,
+    RaiseFeatureLevel,
+    Reply,
+    SetElection,
+)
+from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -38,10 +49,37 @@ ABSENT_ADVICE = (
 )
 
 
+class MonitorHost(MemberState, Protocol):
+    """The part of `ClusterMember` that `MemberMonitor` uses."""
+
+    identity: MemberIdentity | None
+    bootstrap: Bootstrap
+
+    @property
+    def own_id(self) -> int:
+        """This member's ID, or `NO_MEMBER`."""
+
+    @property
+    def location(self) -> ClusterLocation:
+        """The cluster ID and store URL, for comparison with those that other members report."""
+
+    def require_replica(self) -> Replica:
+        """Return the replica. Raise NoQuorum if this instance is not participating."""
+
+    async def propose(self, command: Command) -> Reply:
+        """Commit a command; see `RegistryStore.propose`."""
+
+    def update_peer_connections(self) -> bool:
+        """Maintain connections to all other members. Return False if no members are known yet."""
+
+    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
+        """Call `method` on all other members concurrently, with a timeout of `seconds`."""
+
+
 class MemberMonitor:
     """The latest status of the other members, which `run` refreshes periodically."""
 
-    def __init__(self, cluster: ClusterMember) -> None:
+    def __init__(self, cluster: MonitorHost) -> None:
         self.reports: dict[str, dict[str, Any]] = {}  # The latest report, by member name.
         self.divergence = DivergenceCheck()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.

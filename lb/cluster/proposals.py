@@ -1,7 +1,7 @@
 """
 The `RegistryStore` interface through which the control plane commits commands, and its errors.
 
-`group.Group` is the only implementation. It delegates to a `journal_replica.AnyReplica`.
+`member.ClusterMember` is the only implementation. It delegates to a `replica.Replica`.
 """
 
 from __future__ import annotations

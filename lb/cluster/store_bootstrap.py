@@ -11,29 +11,43 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from lb.cluster.bootstrap import Bootstrap
+from lb.cluster.bootstrap import Bootstrap, BootstrapHost
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
+from lb.cluster.raft_replica import ReplicaCallbacks
 from lb.cluster.replay import JournalState
+from lb.cluster.replica import Replica
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.raft.membership import MemberChange
 from lb.registry import FEATURE_LEVEL, Actor, Member, Registry, bumped_revision, encode_member, find_member
 from lb.registry.revision_bump import REVISION_BUMP
 
-if TYPE_CHECKING:
-    from lb.cluster.member import ClusterMember
-
 # An instance with the same name is replaced after this long without a response.
 REPLACE_AFTER_S = 10.0
+
+
+class StoreBootstrapHost(BootstrapHost, Protocol):
+    """The part of `ClusterMember` that `StoreBootstrap` uses."""
+
+    def activate_replica(self, identity: MemberIdentity, replica: Replica) -> None:
+        """Make `replica` the active replica and start its leader tasks."""
+
+    def on_store_diverged(self, reason: str) -> None:
+        """Rejoin after the store's history diverged, routing by the current registry meanwhile."""
+
+    def replica_callbacks(self) -> ReplicaCallbacks:
+        """Return the callbacks that connect a replica to the member."""
 
 
 class StoreBootstrap(Bootstrap):
     """The `Bootstrap` that is used when `cluster.store` is set."""
 
-    def __init__(self, cluster: ClusterMember) -> None:
+    _cluster: StoreBootstrapHost
+
+    def __init__(self, cluster: StoreBootstrapHost) -> None:
         super().__init__(cluster)
         self._unresponsive_since = 0.0
 

@@ -25,6 +25,10 @@ DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
 VARY_MAX: Final = 16  # Header names in Vary.
 
+# A request's identity as the backend sees it. None means that the request has credentials, and
+# matches no other request. Otherwise it holds the headers that plugins set.
+IdentityKey = bytes | None
+
 # The roles of a request header, as bits. Names are compared after `fold_name`, because many
 # backends read `X.Name` and `X_Name` as `X-Name`.
 _BYPASSES: Final = 1

@@ -23,10 +23,10 @@ from lb.net.ip import UNIX
 from lb.plugin import Table
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
-from lb.proxy.clients.client import Client, Server
+from lb.proxy.clients.client import Client
 from lb.proxy.clients.connection_limits import ConnectionLimits
 from lb.proxy.clients.http1 import ClientConnection
-from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
@@ -50,7 +50,7 @@ _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 
 
-class ProxyServer(Server):
+class ProxyServer(Http2Server):
     """Owns a worker's client connections and active config, and creates each `Exchange`."""
 
     def __init__(

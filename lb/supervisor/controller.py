@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from lb.errors import StartError
 from lb.ipc import channel
@@ -21,12 +21,9 @@ from lb.supervisor.children import (
     retry_spawn_later,
 )
 from lb.supervisor.handover import socket_batches
-from lb.supervisor.state import InstanceState, Phase, WorkerSlot
+from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
 from lb.supervisor.workers import WorkerManager
 from lb.telemetry import daemon_log
-
-if TYPE_CHECKING:
-    from lb.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
@@ -34,10 +31,35 @@ HANDOVER_TIMEOUT_S = 10.0  # for the controller to release everything and transf
 TASKS_MAX = 256  # concurrent bind requests; the controller sends one at a time
 
 
+class ControllerEvents(ChildEvents, Protocol):
+    """The calls that `ControllerManager` makes to the supervisor."""
+
+    def on_controller_ready(self) -> None:
+        """Record that the controller is ready, and notify the old supervisor if there is one."""
+
+    def on_controller_exit(self) -> None:
+        """Continue a shutdown after the controller has exited."""
+
+    def on_reload_start(self) -> None:
+        """Notify the service manager that a reload has started."""
+
+    def on_reload_end(self, error: str) -> None:
+        """Notify the service manager that a reload ended. We are ready even if it failed."""
+
+    def on_upgrade_request(self, request_id: int) -> None:
+        """Start an upgrade for admin API request `request_id`."""
+
+    def on_stop_request(self, drain: float | None) -> None:
+        """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
+
+    def forward_change(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+        """Forward a state change to the new supervisor during an upgrade."""
+
+
 class ControllerManager:
     """Manages the controller process and handles its messages."""
 
-    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor) -> None:
+    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: ControllerEvents) -> None:
         self._instance = instance
         self._workers = workers
         self._supervisor = supervisor

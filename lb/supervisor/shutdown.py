@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.workers import WorkerManager
-
-if TYPE_CHECKING:
-    from lb.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
@@ -21,10 +18,20 @@ KILL_TIMEOUT_S = 2.0  # seconds between the `stop` message and SIGKILL
 SHUTDOWN_MARGIN_S = 10.0  # allowance for shutdown in addition to `grace` and `drain`
 
 
+class ShutdownEvents(Protocol):
+    """The calls that `Shutdown` makes to the supervisor."""
+
+    def on_shutdown_start(self, seconds: float) -> None:
+        """Tell the service manager how long shutdown may take, and cancel any upgrade."""
+
+    def on_last_child_exit(self) -> None:
+        """Exit after the last child, or leave that decision to a completed upgrade."""
+
+
 class Shutdown:
     """Moves the instance through the shutdown phases."""
 
-    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: Supervisor) -> None:
+    def __init__(self, instance: InstanceState, workers: WorkerManager, supervisor: ShutdownEvents) -> None:
         self._instance = instance
         self._workers = workers
         self._supervisor = supervisor

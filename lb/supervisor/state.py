@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import Protocol
 
+from lb.ipc.channel import Message
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
@@ -26,6 +28,22 @@ class Phase(Enum):
     GRACE = "grace"  # Readiness fails, but connections are still accepted.
     DRAINING = "draining"
     EXITING = "ending"
+
+
+class ChildEvents(Protocol):
+    """The calls that the managers of both the workers and the controller make to the supervisor."""
+
+    def report_workers(self) -> None:
+        """Send the worker list to the controller, and report progress to the old supervisor."""
+
+    def on_heartbeat(self, child: Child, message: Message) -> None:
+        """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
+
+    def reject_other_build(self, child: Child, message: Message) -> bool:
+        """Kill a child from a different build, which may be incompatible, and return True if so."""
+
+    def on_takeover_failure(self, reason: str) -> None:
+        """Abandon an upgrade in progress, leaving the instance to the old supervisor."""
 
 
 class WorkerSlot:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import functools
 import logging
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from lb.ipc import channel
 from lb.ipc.channel import Message
 from lb.supervisor.children import Child, ChildStage, log_child_exit, retry_spawn_later
-from lb.supervisor.state import InstanceState, Phase, WorkerSlot
-
-if TYPE_CHECKING:
-    from lb.supervisor import Supervisor
+from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
 
 log = logging.getLogger(__name__)
 
@@ -20,10 +17,20 @@ LEND_DELAY_S = 1.0  # seconds before another worker accepts on a missing worker'
 STARTABLE = (Phase.SERVING, Phase.STARTING, Phase.GRACE, Phase.TAKING_OVER)
 
 
+class WorkerEvents(ChildEvents, Protocol):
+    """The calls that `WorkerManager` makes to the supervisor."""
+
+    def on_workers_ready(self) -> None:
+        """Record that all workers are serving."""
+
+    def on_worker_exit(self) -> None:
+        """Continue a shutdown after a worker has exited."""
+
+
 class WorkerManager:
     """Manages the worker process of every slot."""
 
-    def __init__(self, instance: InstanceState, supervisor: Supervisor) -> None:
+    def __init__(self, instance: InstanceState, supervisor: WorkerEvents) -> None:
         self._instance = instance
         self._supervisor = supervisor
         self._announced = False

@@ -13,7 +13,8 @@ import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap, WhoReply
-from lb.cluster.member import ClusterMember, HaltReason
+from lb.cluster.member import ClusterMember
+from lb.cluster.member_state import HaltReason
 from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.proposals import RefusedError
 from lb.cluster.raft_replica import RaftReplica

@@ -24,13 +24,13 @@ from lb.admin.middleware import as_problem
 from lb.cluster import leader_logging, store_bootstrap
 from lb.cluster.bootstrap import WhoReply
 from lb.cluster.divergence import DivergenceCheck
-from lb.cluster.journal_replica import AnyReplica
 from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError
 from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
@@ -451,7 +451,7 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
     await group.serve(socket.create_server(("127.0.0.1", 0)), {})
-    group.replica = cast("AnyReplica", Leaving())
+    group.replica = cast("Replica", Leaving())
     for path in "bc":
         config = config.model_copy(update={"store": f"etcd://127.0.0.1:1/{path}"})
         group.apply_config()

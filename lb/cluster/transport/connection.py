@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 import orjson
 
@@ -35,10 +35,6 @@ from lb.cluster.transport.handshake import (
 from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error
 from lb.errors import AccordError, InternalError
 from lb.support.json_types import JsonDict
-
-if TYPE_CHECKING:
-    from lb.cluster.transport.peers import PeerTransport
-
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
@@ -100,6 +96,28 @@ class ConnectionState(Enum):
     CLOSED = "closed"
 
 
+class ConnectionOwner(Protocol):
+    """The calls that a connection makes to the `PeerTransport` that owns it."""
+
+    def on_connection_made(self, connection: PeerConnection) -> None:
+        """Track a connection until its socket is closed."""
+
+    def check_admission(self, connection: PeerConnection) -> None:
+        """Check whether an authenticated peer may connect. Raise Refusal if it may not."""
+
+    def on_connection_open(self, connection: PeerConnection) -> None:
+        """Start using a connection whose handshake has completed."""
+
+    def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
+        """Deliver a message after checking its sender and recipient against the connection."""
+
+    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: JsonDict) -> None:
+        """Run the RPC handler for `method`, and send its result or an error."""
+
+    def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
+        """Stop using a connection, and log and record the reason."""
+
+
 class PeerConnection(asyncio.Protocol):
     """
     One end of a peer connection.
@@ -111,7 +129,7 @@ class PeerConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        peers: PeerTransport,
+        peers: ConnectionOwner,
         handshake: ClientHandshake | ServerHandshake,
         purpose: ConnectionPurpose,
         address: str,

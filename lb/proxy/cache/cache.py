@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from lb.http.cache_policy import CacheDefaults, CacheRequest, parse_cache_request, variant_key
+from lb.http.cache_policy import CacheDefaults, CacheRequest, IdentityKey, parse_cache_request, variant_key
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
 from lb.http.paths import normalise_path
@@ -22,7 +22,7 @@ from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Table
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
-from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry, IdentityKey
+from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
 from lb.proxy.cache.fill import CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore

@@ -8,13 +8,14 @@ after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from lb.http.cache_policy import IdentityKey
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.filters import FilterExchange
-from lb.proxy.cache.entry import CacheEntry, IdentityKey
 
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
@@ -35,10 +36,10 @@ class PendingFetch:
         self.variant = values
         self.waiting: dict[Waiter, None] = {}  # an ordered set, with one item per request
 
-    def wake_mismatched(self, entry: CacheEntry) -> None:
-        """Wake the waiters that `entry` will not match, because of Vary or their identity."""
+    def wake_mismatched(self, matches: Callable[[IdentityKey, bytes], bool]) -> None:
+        """Wake the waiters whose identity and header lines do not satisfy the response's `matches`."""
         for waiter in tuple(self.waiting):
-            if not entry.matches_request(waiter.identity, waiter.lines):
+            if not matches(waiter.identity, waiter.lines):
                 waiter.wake()
 
     def wake_all(self) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import Freshness, revalidation_headers, variant_key
+from lb.http.cache_policy import Freshness, IdentityKey, revalidation_headers, variant_key
 from lb.http.conditional import OK, Conditions, derive_response_head, evaluate_conditions, request_conditions
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
@@ -34,9 +34,6 @@ COPIED_TAIL: Final = 3 * CHUNK_BYTES
 
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
 _COMPLETE_BODY: Final = LengthBody(0)
-# A request's identity as the backend sees it. None means that the request has credentials, and
-# matches no other request. Otherwise it holds the headers that plugins set.
-IdentityKey = bytes | None
 ResponseRange = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import Failure
 from lb.http.cache_policy import (
     Freshness,
+    IdentityKey,
     check_storable,
     effective_vary,
     headers_to_store,
@@ -26,7 +27,7 @@ from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.framing import BodyReader, BytesLike, LengthBody
 from lb.http1.parser import modify_request
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
-from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader, IdentityKey
+from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
 
 if TYPE_CHECKING:
     import asyncio
@@ -357,7 +358,7 @@ class CacheFill(ResponseFilter):
         if freshness.public:
             slot.personal_pass_until = 0.0
         if self._fetch is not None:
-            self._fetch.wake_mismatched(entry)
+            self._fetch.wake_mismatched(entry.matches_request)
 
     def _set_variant(self, entry: CacheEntry) -> None:
         """Record which requests an entry matches."""

@@ -16,8 +16,8 @@ from collections import OrderedDict
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import variant_key
-from lb.proxy.cache.entry import CacheEntry, EntryReader, IdentityKey
+from lb.http.cache_policy import IdentityKey, variant_key
+from lb.proxy.cache.entry import CacheEntry, EntryReader
 
 if TYPE_CHECKING:
     from lb.proxy.cache.coalescing import PendingFetch

@@ -22,8 +22,6 @@ from lb.proxy.sockets.deadlines import NEVER
 if TYPE_CHECKING:
     import asyncio
 
-    from lb.proxy.clients.http1 import ClientConnection
-    from lb.proxy.clients.http2 import Http2Connection
     from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
     from lb.proxy.exchange_interface import ClientExchange
     from lb.proxy.sockets.tls_contexts import ServerTls
@@ -34,28 +32,14 @@ RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate`
 
 
 class Server(ABC):
-    """The worker's server, as seen by client connections."""
+    """The worker's server, as seen by clients of any HTTP version."""
 
     worker: WorkerState
     proxy_detector: UntrustedProxyDetector
 
     @abstractmethod
-    def should_drop_blocked(self, client: ClientConnection) -> bool:
-        """
-        Whether to close a blocked client's connection without a response, to save capacity.
-
-        While the listener has plenty of capacity, a blocked client gets a response to each request.
-        """
-
-    @abstractmethod
     def tls_of(self, listener: Listener) -> ServerTls | None:
         """Return the listener's TLS state, or None for a plaintext listener."""
-
-    @abstractmethod
-    def switch_to_http2(
-        self, client: ClientConnection, transport: asyncio.Transport, data: bytes = b""
-    ) -> None:
-        """Switch a client connection to HTTP/2. `data` are the bytes already read from it."""
 
     @abstractmethod
     def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
@@ -70,10 +54,6 @@ class Server(ABC):
     @abstractmethod
     def reject_bad_request(self, client: Client, reply: Reply, data: bytes) -> None:
         """Respond to input that is not an acceptable request. `data` is what was received."""
-
-    @abstractmethod
-    def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
-        """Handle the closing of a client connection."""
 
 
 class Client(ABC):

@@ -17,6 +17,7 @@ import socket
 import struct
 import sys
 import termios
+from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
@@ -106,6 +107,28 @@ _LINGER: Final = RequestPhase.LINGER
 _CLOSED: Final = RequestPhase.CLOSED
 
 
+class Http1Server(Server):
+    """The worker's server, as seen by a `ClientConnection`, which every connection starts as."""
+
+    @abstractmethod
+    def should_drop_blocked(self, client: ClientConnection) -> bool:
+        """
+        Whether to close a blocked client's connection without a response, to save capacity.
+
+        While the listener has plenty of capacity, a blocked client gets a response to each request.
+        """
+
+    @abstractmethod
+    def switch_to_http2(
+        self, client: ClientConnection, transport: asyncio.Transport, data: bytes = b""
+    ) -> None:
+        """Switch a client connection to HTTP/2. `data` are the bytes already read from it."""
+
+    @abstractmethod
+    def on_connection_closed(self, client: ClientConnection) -> None:
+        """Handle the closing of a client connection."""
+
+
 class ClientConnection(Client):
     """The asyncio protocol for one client socket. It uses only callbacks and never awaits."""
 
@@ -145,7 +168,7 @@ class ClientConnection(Client):
 
     connection_limits: ConnectionLimits
 
-    def __init__(self, server: Server, listener: Listener, address: str) -> None:
+    def __init__(self, server: Http1Server, listener: Listener, address: str) -> None:
         self._server = server
         self._worker = server.worker
         self.address = address  # the listen address, as written in the config

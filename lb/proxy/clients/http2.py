@@ -9,6 +9,7 @@ shutdown (GOAWAY), and closes connections that are silent, flood the proxy or st
 from __future__ import annotations
 
 import asyncio
+from abc import abstractmethod
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -38,7 +39,7 @@ from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import build_proxy_header
 from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionLimits
-from lb.proxy.clients.http2_memory import ClientAccount
+from lb.proxy.clients.http1 import ClientConnection, Http1Server
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket, HttpFields
@@ -46,8 +47,6 @@ from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
-    from lb.proxy.clients.client import Server
-    from lb.proxy.clients.http1 import ClientConnection
     from lb.proxy.exchange_interface import ClientExchange
 
 STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
@@ -80,6 +79,40 @@ LONG_HEAD_COST: Final = 10.0
 
 def _sent_bytes(stream: Http2Stream) -> int:
     return stream.sent_bytes
+
+
+class Http2Server(Http1Server):
+    """The worker's server, as seen by an `Http2Connection`."""
+
+    @abstractmethod
+    def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
+        """Handle the closing of a client connection."""
+
+
+class ClientAccount(MemoryAccount):
+    """Connects one client's connection to the worker's memory budget."""
+
+    __slots__ = ("connection",)
+
+    def __init__(self, now: float) -> None:
+        super().__init__(now)
+        self.connection: Http2Connection | None = None  # while it is open
+
+    def measure_memory(self) -> int:
+        return 0 if self.connection is None else self.connection.recount_memory()
+
+    def bytes_transferred(self) -> int:
+        return 0 if self.connection is None else self.connection.transferred_bytes()
+
+    def bytes_within_window(self) -> int:
+        connection = self.connection
+        if connection is None:
+            return 0
+        return min(connection.body_bytes, connection.engine.target_window + WRITE_HIGH)
+
+    def shed_memory(self, size: int) -> None:
+        if self.connection is not None:
+            self.connection.shed_memory(size)
 
 
 class Http2Connection(Http2Socket):
@@ -129,7 +162,7 @@ class Http2Connection(Http2Socket):
         "worker",
     )  # fmt: skip
 
-    def __init__(self, server: Server, http1: ClientConnection) -> None:
+    def __init__(self, server: Http2Server, http1: ClientConnection) -> None:
         """Take over from `http1`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
         engine = engines.new_downstream_connection(http1.listener.limits.header_size)

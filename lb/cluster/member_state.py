@@ -1,0 +1,46 @@
+"""The part of `ClusterMember` that all of its collaborators use: bootstrapping and the monitor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from lb.cluster.last_known_good import ActiveRegistry
+from lb.cluster.member_identity import IdentityFiles
+from lb.cluster.replica import Replica
+from lb.cluster.transport.peers import PeerTransport
+from lb.config.schema import Cluster
+from lb.registry import Registry
+
+
+@dataclass(frozen=True, slots=True)
+class HaltReason:
+    """Why this instance is not participating: a `status.ClusterState`, and details with advice."""
+
+    state: str
+    detail: str
+
+
+class MemberState(Protocol):
+    """The current state of this instance's cluster membership."""
+
+    name: str
+    config: Callable[[], Cluster | None]  # Returns None for a standalone instance.
+    wall: Callable[[], float]  # Returns Unix time, in seconds.
+    files: IdentityFiles
+    active: ActiveRegistry
+    replica: Replica | None
+    peers: PeerTransport | None
+    halted: HaltReason | None
+
+    @property
+    def registry(self) -> Registry:
+        """The newest registry that is safe to route traffic by."""
+
+    @property
+    def address(self) -> str:
+        """This instance's peer address. Empty for a standalone instance."""
+
+    def on_removed(self) -> None:
+        """Report that this member was removed from the cluster, and stop its replica."""

@@ -1,0 +1,108 @@
+"""The interface to this member's copy of the replicated log, wherever the log is stored."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from lb.cluster.last_known_good import LogPosition
+from lb.cluster.state_machine import AppliedEntry
+from lb.raft.membership import MemberChange
+from lb.raft.messages import Status
+from lb.registry import Command, Registry, Reply
+
+
+class Replica(Protocol):
+    """
+    A running replica: `RaftReplica` for the embedded log, or `JournalReplica` for an external store.
+
+    Points in time are in seconds on the event loop's clock.
+    """
+
+    has_embedded_log: bool
+    store_error: str  # The external store's current error, or an empty string.
+    sync_times: tuple[float, float, float]  # The durations of the latest log syncs, in seconds.
+    last_contact: dict[int, float]  # The time of each member's last message, by member ID.
+    role_changed_at: float  # The time at which the role or the leader last changed.
+
+    @property
+    def id(self) -> int:
+        """This member's ID."""
+
+    @property
+    def running(self) -> bool:
+        """Whether the replica has neither halted nor been closed."""
+
+    @property
+    def term(self) -> int:
+        """The current election term."""
+
+    @property
+    def registry(self) -> Registry:
+        """The newest registry that is committed and applied here."""
+
+    @property
+    def applied_position(self) -> LogPosition:
+        """The position of the last applied entry."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this member considers itself the leader. It may already have been deposed."""
+
+    @property
+    def is_ready_leader(self) -> bool:
+        """Whether this member leads and has applied all entries from earlier terms."""
+
+    @property
+    def is_sole_voter(self) -> bool:
+        """Whether this member is the only voter."""
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this member is in contact with a quorum, or with the external store."""
+
+    @property
+    def current_at(self) -> float:
+        """The last time at which this replica was known to be in contact with the leader or store."""
+
+    @property
+    def rollback_evidence(self) -> str:
+        """Evidence that the log lost entries or diverged, or an empty string."""
+
+    @property
+    def log_conflict(self) -> str:
+        """A log conflict that may explain why connected members have no leader, or empty."""
+
+    @property
+    def disk_problem(self) -> str:
+        """`DISK_HUNG`, `DISK_FULL`, or an empty string if the disk works."""
+
+    def status(self) -> Status:
+        """Return this member's role and the progress of replication."""
+
+    async def propose(self, command: Command, term: int = 0) -> Reply:
+        """
+        Commit a command and apply it locally. `RegistryStore.propose` describes the errors.
+
+        If `term` is not zero, the command is proposed only if this member leads that term.
+        """
+
+    async def change_membership(self, kind: MemberChange, member: int, context: bytes = b"") -> AppliedEntry:
+        """Commit a membership change. Only the leader may call this."""
+
+    async def read_barrier(self) -> None:
+        """Wait until all writes committed before this call are applied locally, or raise NoQuorum."""
+
+    def transfer_leadership(self, to: int) -> None:
+        """Start to transfer leadership to the member with the ID `to`."""
+
+    def on_message(self, frm: int, data: bytes) -> None:
+        """Handle an encoded message. `frm` is the authenticated member ID of its connection."""
+
+    def on_peer_exited(self, member: int) -> None:
+        """Report that a member's process exited, so that a leader is replaced without delay."""
+
+    def halt(self, reason: str, hint: str) -> None:
+        """Stop permanently after an unrecoverable error, and report the reason."""
+
+    async def close(self) -> None:
+        """Stop the replica and close its storage."""
