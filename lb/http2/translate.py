@@ -10,17 +10,20 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from typing import Final
+from urllib.parse import unquote_to_bytes
 
 from lb.errors import BackendError, ClientError
 from lb.http.header_policy import fold_name, is_identity_header
 from lb.http.local_reply import REASONS
 from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http.target import HOST
 from lb.http1 import fast_parser
 from lb.http1.forwarding import NOT_IN_TRAILERS
 from lb.http1.parser import SPECIAL_REQUEST_HEADERS
 from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
+AUTHORITY_BYTES_MAX: Final = 512  # of an invalid :authority, in which a host is searched for
 
 Fields = list[tuple[bytes, bytes]]
 
@@ -79,7 +82,10 @@ def request_from_h2(
     raw = b"%b %b HTTP/1.1%b\r\n\r\n" % (method, target, b"\r\n".join(lines))
     if _has_injected_lines(raw, len(lines)):
         raise ClientError(400, "CR or LF in a header field")
-    head = fast_parser.parse_request(raw, previous, line_max, fields_max)
+    try:
+        head = fast_parser.parse_request(raw, previous, line_max, fields_max)
+    except ClientError:  # Any other error is raised again by the second attempt.
+        head = fast_parser.parse_request(_with_grpc_host(raw), previous, line_max, fields_max)
     head.minor = HTTP2
     return head
 
@@ -90,6 +96,25 @@ def _host_line(pseudo: dict[bytes, bytes]) -> list[bytes]:
         raise ClientError(400, "Host and :authority differ")  # RFC 9113 8.3.1
     host = authority or host
     return [] if host is None else [b"host: " + host]
+
+
+def _with_grpc_host(raw: bytes) -> bytes:
+    """
+    Replace a gRPC call's missing or invalid host. Any other request head is returned unchanged.
+
+    gRPC libraries derive :authority from the channel's target, so it can be a socket path, a list of
+    addresses, a percent-encoded IPv6 address, or empty. The replacement is the first host in it, or else
+    "localhost", which is what grpc-go sends for a Unix socket. Routing and the backend both see it.
+    """
+    authority = b"".join(header_values(raw, b"host"))
+    is_grpc = any(each.startswith(b"application/grpc") for each in header_values(raw, b"content-type"))
+    if not is_grpc or (authority and HOST.fullmatch(authority)):
+        return raw
+    first = unquote_to_bytes(authority[:AUTHORITY_BYTES_MAX]).partition(b",")[0]
+    name, _, port = first.rpartition(b":")
+    candidates = (first, name if port.isalpha() else b"", b"[%b]" % first if b"::" in first else b"")
+    host = next((each for each in candidates if each and HOST.fullmatch(each)), b"localhost")
+    return b"%b\r\nhost: %b\r\n\r\n" % (raw.replace(b"\r\nhost: " + authority, b"")[:-4], host)
 
 
 def _framing_line(length: bytes | None, method: bytes, *, end_stream: bool) -> list[bytes]:

@@ -295,3 +295,18 @@ def probe(address: str, check: dict[str, str]) -> ProbeResult:
             await client.close()
 
     return asyncio.run(ask())
+
+
+@pytest.mark.parametrize(
+    ("target", "authority"),
+    [
+        ("ipv4:127.0.0.1:{port},127.0.0.1:{port}", ""),
+        ("ipv6:[::ffff:127.0.0.1]:{port}", ""),
+        ("dns:///localhost:{port}", ""),
+        ("127.0.0.1:{port}", "/run/app.sock"),  # What grpc-java sends over a Unix socket.
+    ],
+)
+def test_authority_of_every_kind_of_target_is_served(proxy: Proxy, target: str, authority: str) -> None:
+    options = [("grpc.default_authority", authority)] if authority else []
+    with grpc.insecure_channel(target.format(port=proxy.port), options) as channel:
+        assert channel.unary_unary("/echo/One")(b"hello", timeout=30) == b"hello"

@@ -28,6 +28,31 @@ def test_content_length_must_be_a_plain_number(length: bytes) -> None:
         response_from_h2([(b":status", b"200"), (b"content-length", length)], None, b"GET", end_stream=False)
 
 
+@pytest.mark.parametrize(
+    ("authority", "host"),
+    [
+        (b"/run/app.sock", b"localhost"),
+        (b"unix:///run/app.sock", b"localhost"),
+        (b"@abstract", b"localhost"),
+        (b"", b"localhost"),
+        (b"10.0.0.1:80,10.0.0.2:80", b"10.0.0.1:80"),
+        (b"10.0.0.1:80%2C10.0.0.2:80", b"10.0.0.1:80"),
+        (b"%5B::1%5D:80", b"[::1]:80"),
+        (b"::1", b"[::1]"),
+        (b"a.example:https", b"a.example"),
+        (b"a:%0D%0Ax:y", b"localhost"),
+    ],
+)
+def test_invalid_authority_is_replaced_only_for_grpc(authority: bytes, host: bytes) -> None:
+    fields = [(b":method", b"POST"), (b":scheme", b"http"), (b":authority", authority), (b":path", b"/a/B")]
+    grpc = [*fields, (b"content-type", b"application/grpc+proto")]
+
+    assert request_from_h2(grpc, None, 8192, 100, end_stream=False).fields.host == host
+    for rejected in (fields, [*grpc, (b"x", b"\0")], [*grpc, (b"x", b"1\r\ny: 2")]):
+        with pytest.raises(ClientError):
+            request_from_h2(rejected, None, 8192, 100, end_stream=False)
+
+
 LINES = b" HTTP/1.1\r\nhost: y\r\n\r\n", b" HTTP/1.1\r\nupgrade: x\r\ny: ", b"\nx", b"\rx"
 
 
