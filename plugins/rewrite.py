@@ -1,4 +1,4 @@
-"""Rewrites the path or the Host header before a request is forwarded."""
+"""Rewrites the path or the Host header of a request, and the URLs in its response."""
 
 from __future__ import annotations
 
@@ -6,9 +6,69 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from lb.plugin import Plugin, Reply, Request, UrlPath, option, reply
+from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
 
 _SLASHES: Final = re.compile(r"^/{2,}")  # Some servers read //x as a host.
+_URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
+_REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
+_COOKIE_PATH: Final = re.compile(r"(;[ \t]*+path[ \t]*+=[ \t]*+)(/[^; \t]*)", re.IGNORECASE)
+
+
+def _is_below(path: str, prefix: str) -> bool:
+    """Whether `path` is `prefix` or lies below it. Every absolute path is below the empty prefix."""
+    return path == prefix or path.startswith(prefix + "/")
+
+
+def _without_default_port(authority: str) -> str:
+    return authority.lower().removesuffix(":80").removesuffix(":443")
+
+
+@dataclass(frozen=True, slots=True)
+class _ReverseMapping:
+    """
+    Converts the backend's URLs to the client's URLs, for one request.
+
+    Attributes:
+        host: The host that the client requested.
+        public: The prefix that was stripped from the request's path, or "".
+        internal: The prefix that was added to it, or "".
+        nested: The backend's own path starts with `public` too, as in a request for /admin/admin/.
+    """
+
+    host: str
+    public: str
+    internal: str
+    nested: bool
+
+    def path(self, path: str) -> str:
+        """Return the client's path for an absolute path of the backend."""
+        if not _is_below(path, self.internal):
+            return path
+        if self.public and not self.internal and not self.nested and _is_below(path, self.public):
+            return path  # The application knows its public prefix, and has added it.
+        # Browsers read a path that starts with two slashes, or with a slash and a backslash, as a host.
+        return "/" + (self.public + path[len(self.internal) :]).lstrip("/\\\t")
+
+    def url(self, url: str, backend_hosts: set[str]) -> str:
+        """Return the client's URL. Relative references and URLs of other sites do not change."""
+        parts = _URL.fullmatch(url)
+        assert parts is not None, "internal error: the pattern matches every string"
+        origin, authority, path, rest = parts.groups("")
+        if origin and _without_default_port(authority) != self.host:
+            if _without_default_port(authority) not in backend_hosts:
+                return url
+            # The client cannot reach the backend's own address. Without one, it reuses the request's.
+            return "/" + self.path(path or "/").lstrip("/\\\t") + rest
+        return origin + self.path(path or "/") + rest if origin or path[:1] == "/" else url
+
+    def cookie(self, cookie: str) -> str:
+        """Return a Set-Cookie value with the client's path. The path of a `__Host-` cookie must be /."""
+        return cookie if cookie[:7].lower() == "__host-" else _COOKIE_PATH.sub(self._cookie_path, cookie)
+
+    def _cookie_path(self, attribute: re.Match[str]) -> str:
+        covers_all = _is_below(self.internal, attribute[2].rstrip("/"))
+        # Without a trailing slash, the cookie is also sent to the prefix itself (RFC 6265 5.1.4).
+        return attribute[1] + ((self.public or "/") if covers_all else self.path(attribute[2]))
 
 
 class Rewrite(Plugin["Rewrite.Config"]):
@@ -31,6 +91,10 @@ class Rewrite(Plugin["Rewrite.Config"]):
             "Replacement for the whole path and query. It can use groups such as \\1.", None
         )
         host: str | None = option("Host header to send, if the upstream preserves the Host header.", None)
+        redirects: bool = option(
+            "Reverse the rewrite in the response's Location, Content-Location and Refresh headers.", False
+        )
+        cookie_path: bool = option("Reverse the prefix change in the Path of each Set-Cookie header.", False)
 
         def __post_init__(self) -> None:
             if (self.match is None) != (self.to is None):
@@ -50,6 +114,19 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
             if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]+", self.host):
                 raise ValueError(f"{self.host!r} is not a valid host")
+            if self.match is not None and (self.redirects or self.cookie_path):
+                raise ValueError(
+                    "redirects and cookie_path cannot reverse a regular expression; use strip_prefix and"
+                    " add_prefix instead of `match`"
+                )
+            if self.cookie_path and not (self.strip_prefix or self.add_prefix):
+                raise ValueError("cookie_path has no effect without strip_prefix or add_prefix")
+
+    def __init__(self, config: Rewrite.Config, ctx: Context) -> None:
+        super().__init__(config, ctx)
+        if config.redirects or config.cookie_path:
+            # A route that has no response hook forwards its responses faster.
+            self.on_response = self._rewrite_response
 
     def start(self) -> None:
         """Compile the pattern and normalise the prefixes."""
@@ -60,11 +137,14 @@ class Rewrite(Plugin["Rewrite.Config"]):
         strip = re.sub(r"%..", lambda escape: escape[0].upper(), config.strip_prefix or "")
         self._strip = strip.rstrip("/")
         self._add = (config.add_prefix or "").rstrip("/")
+        self._state_key = f"rewrite:{self.ctx.config_path}"
 
     def on_request(self, req: Request) -> Reply | None:
         """
         Rewrite the host and the target. Return 400 if the client's path gives an invalid target.
         """
+        if self.config.redirects or self.config.cookie_path:
+            req.state[self._state_key] = self._reverse_mapping(req)
         if self.config.host is not None:
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
@@ -92,6 +172,32 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 found = self._pattern.search(path + tail)
                 if found is not None:
                     return found.expand(self._to)
-            elif prefix and (path == prefix or path.startswith(prefix + "/")):
+            elif prefix and _is_below(path, prefix):
                 return (self._add + path[len(prefix) :] or "/") + tail
         return self._add + paths[0] + tail if self._add else None
+
+    def _reverse_mapping(self, req: Request) -> _ReverseMapping:
+        """Record how a request is about to be rewritten."""
+        stripped = _is_below(req.path_with_params, self._strip) or _is_below(req.path, self._strip)
+        public = self._strip if stripped else ""
+        nested = _is_below(req.path[len(public) :], public)
+        return _ReverseMapping(_without_default_port(req.host), public, self._add, nested)
+
+    def _rewrite_response(self, req: Request, res: Response) -> None:
+        """The `on_response` hook, if `redirects` or `cookie_path` is set."""
+        mapping: _ReverseMapping | None = req.state.get(self._state_key)
+        if mapping is None:
+            return
+        headers = res.headers
+        if self.config.redirects:
+            names = (self.config.host or "", res.backend, res.endpoint.rpartition(" ")[2])
+            hosts = {_without_default_port(name.removeprefix("https://")) for name in names if name}
+            for name in ("Location", "Content-Location"):
+                if url := headers.get(name):
+                    headers.set(name, mapping.url(url, hosts))
+            if refresh := _REFRESH.fullmatch(headers.get("Refresh") or ""):
+                headers.set("Refresh", refresh[1] + mapping.url(refresh[2], hosts) + refresh[3])
+        if self.config.cookie_path and (cookies := headers.all("Set-Cookie")):
+            headers.remove("Set-Cookie")
+            for cookie in cookies:
+                headers.append("Set-Cookie", mapping.cookie(cookie))

@@ -98,3 +98,77 @@ def test_asterisk_target_is_forwarded_unchanged() -> None:
 def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
+
+
+STRIP = {"strip_prefix": "/app"}
+SWAP = {"strip_prefix": "/app", "add_prefix": "/v2"}
+
+
+def response_headers(config: dict[str, Any], *lines: str, target: str = "/app/x") -> list[str]:
+    config = {"redirects": True, "cookie_path": True, **config}
+    response = "\n".join(["302 Found", *lines])
+    got = call(PLUGIN, f"GET {target}", config=config, response=response, backends=("10.0.0.1:8000",)).got
+    return got.headers.all(lines[0].partition(":")[0])
+
+
+@pytest.mark.parametrize(
+    ("config", "location", "expected"),
+    [
+        (STRIP, "/login?next=/x#top", "/app/login?next=/x#top"),
+        (STRIP, "/", "/app/"),
+        (STRIP, "/apple", "/app/apple"),
+        (STRIP, "HTTPS://Example.com:443/login", "HTTPS://Example.com:443/app/login"),
+        (STRIP, "//example.com?a", "//example.com/app/?a"),
+        (STRIP, "http://10.0.0.1:8000/login", "/app/login"),
+        (STRIP | {"host": "inner"}, "http://inner/login", "/app/login"),
+        (STRIP | {"host": "inner"}, "http://example.com/login", "http://example.com/app/login"),
+        *((STRIP, same, same) for same in ("/app/login", "login", "../a", "?a=/b", "myapp://example.com/a")),
+        *((STRIP, same, same) for same in ("//other.example/a", "http://example.com:81/a")),
+        (SWAP, "/v2/login", "/app/login"),
+        (SWAP, "/v2", "/app"),
+        (SWAP, "/v22", "/v22"),
+        ({"add_prefix": "/v2"}, "/v2?a", "/?a"),
+        ({"add_prefix": "/v2"}, "/v2//other.example", "/other.example"),
+        ({"add_prefix": "/v2"}, "/v2/\\other.example", "/other.example"),
+        ({"add_prefix": "/v2"}, "http://10.0.0.1:8000//other.example", "/other.example"),
+        ({"strip_prefix": "/elsewhere"}, "/login", "/login"),
+    ],
+)
+def test_redirect_is_mapped_to_the_public_url(config: dict[str, Any], location: str, expected: str) -> None:
+    assert response_headers(config, f"Location: {location}") == [expected]
+    assert response_headers(config, f"Content-Location: {location}") == [expected]
+    assert response_headers(config, f"Refresh: 5; url='{location}'") == [f"5; url='{expected}'"]
+
+
+def test_backend_path_may_start_with_the_stripped_prefix() -> None:
+    assert response_headers(STRIP, "Location: /app/", target="/app/app") == ["/app/app/"]
+
+
+@pytest.mark.parametrize(
+    ("config", "cookie", "expected"),
+    [
+        (STRIP, "a=1; Path=/; Secure", "a=1; Path=/app; Secure"),
+        (STRIP, "path=/;path = /admin/", "path=/;path = /app/admin/"),
+        *((STRIP, same, same) for same in ("a=1", "a=1; Path=/app", "__Host-a=1; Path=/; Secure")),
+        (SWAP, "a=1; Path=/", "a=1; Path=/app"),
+        (SWAP, "a=1; Path=/v2/", "a=1; Path=/app"),
+        (SWAP, "a=1; Path=/v2/admin", "a=1; Path=/app/admin"),
+        ({"add_prefix": "/v2"}, "a=1; Path=/v2", "a=1; Path=/"),
+    ],
+)
+def test_cookie_path_is_mapped(config: dict[str, Any], cookie: str, expected: str) -> None:
+    assert response_headers(config, "Set-Cookie: z=0", f"Set-Cookie: {cookie}") == ["z=0", expected]
+
+
+def test_responses_are_rewritten_only_on_request() -> None:
+    assert response_headers(STRIP | {"redirects": False}, "Location: /a") == ["/a"]
+    assert response_headers(STRIP | {"cookie_path": False}, "Set-Cookie: a=1; Path=/") == ["a=1; Path=/"]
+    assert not hasattr(make(PLUGIN, STRIP), "on_response")
+
+
+@pytest.mark.parametrize(
+    "config", [{"match": "^/a", "to": "/b", "redirects": True}, {"host": "inner", "cookie_path": True}]
+)
+def test_reversal_without_an_effect_is_rejected(config: dict[str, Any]) -> None:
+    with pytest.raises(OperatorError, match="cookie_path"):
+        make(PLUGIN, config)
