@@ -157,6 +157,7 @@ class ListenerLimits:
     request_line: int = 8 * 1024
     connections_per_client: int = 0  # per address, also divided among the workers; 0 means no limit
     body_rate: int = 0  # minimum bytes per second for a request body; 0 means no minimum
+    concurrent_streams: int = 128  # per HTTP/2 connection
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +295,7 @@ class Route:
     cache: RouteCache | None = None
     cookies: tuple[tuple[str, str], ...] = ()
     query: tuple[tuple[str, str], ...] = ()
+    access_log: bool = True
 
     def value_patterns(self) -> list[tuple[str, str]]:
         """Return the patterns for headers (by name), `cookie:NAME` and `query:NAME`."""

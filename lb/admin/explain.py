@@ -363,8 +363,10 @@ def _listen_port(address: str) -> int | None:
 
 
 def _pick_split_upstream(route: Route, request: ExplainRequest) -> str | None:
-    """Return the upstream that a traffic split picks, or None if the split key is unknown."""
+    """Return the upstream that a traffic split picks, or None if it is random or its key is unknown."""
     kind, _, name = route.split_by.partition(":")
+    if kind == "request":
+        return None
     given = [(header.lower(), value) for header, value in request.headers]
     key = ""
     if kind == "header":

@@ -255,6 +255,16 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     )
     yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
+    bouncing = [
+        f"route.{name}"
+        for name, route in config.route.items()
+        if route.split_by == "request" and any(use.use == "sticky" for use in route.plugins)
+    ]
+    yield from _warn_for_each(
+        bouncing,
+        'has the sticky plugin, but split_by = "request" moves a session between the upstreams of a traffic'
+        " split; split by client_ip, a cookie or a header instead",
+    )
     unchecked = [
         f"upstream.{name}.health"
         for name, upstream in config.upstream.items()

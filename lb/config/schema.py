@@ -120,6 +120,7 @@ __all__ = [
 
 WORKERS_MAX = 256
 CONNECTIONS_MAX = 1_000_000
+STREAMS_MAX = 4_096
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
 
@@ -244,6 +245,11 @@ class ListenerLimits(Section):
     request_line: Annotated[int, Size(64, 1 << 20)] = setting(
         8 * 1024, "Maximum length of the request line. Longer requests get a 414 response."
     )
+    concurrent_streams: Annotated[int, Integer(1, STREAMS_MAX)] = setting(
+        128,
+        "Maximum number of concurrent requests (streams) on one HTTP/2 client connection. A change applies"
+        " to new connections.",
+    )
     connections_per_client: Annotated[int, Integer(0, CONNECTIONS_MAX)] = setting(
         0,
         "Maximum number of open connections from one client IP address (for IPv6, from one /64"
@@ -355,6 +361,16 @@ class Listener(SectionWithInternals):
                     f'add {status} = "{status}.html" to error_pages',
                     at=("replace_errors",),
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_streams(self) -> Listener:
+        if not self.http2 and self.limits.concurrent_streams != ListenerLimits().concurrent_streams:
+            raise value_error(
+                "concurrent_streams has no effect while http2 is false",
+                "remove one of them",
+                at=("limits", "concurrent_streams"),
+            )
         return self
 
     @model_validator(mode="after")
@@ -518,11 +534,11 @@ class Route(Section):
         "api",
         {"api": "99%", "canary": "1%"},
     )
-    split_by: Annotated[str, RequestKey(("client_ip",))] = setting(
+    split_by: Annotated[str, RequestKey(("client_ip", "request"))] = setting(
         "client_ip",
         "Request attribute that keeps a client on the same upstream of a traffic split:"
         ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
-        " client IP address is used.",
+        ' client IP address is used. With "request", each request is assigned at random instead.',
     )
     respond: Respond | None = setting(
         None,
@@ -548,6 +564,9 @@ class Route(Section):
         ["websocket"],
         "Protocols that a request may upgrade to. An Upgrade header for any other protocol is removed.",
         ["websocket"],
+    )
+    access_log: Bool = setting(
+        True, "Write this route's requests to the access log. If false, they still count in the metrics."
     )
     cache: RouteCache | None = setting(
         None,

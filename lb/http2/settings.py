@@ -10,8 +10,9 @@ from lb.http2.connection import Connection, Limits
 from lb.http2.flow_control import INITIAL_WINDOW, WORKER_BUDGET
 from lb.http2.hpack import WORK_MAX
 
-# Concurrent streams: 100, plus a margin for clients that open streams before they receive SETTINGS.
-STREAMS_MAX: Final = 128
+# The default for `limits.concurrent_streams`: 100, plus a margin for clients that open streams before
+# they receive SETTINGS.
+DEFAULT_STREAMS: Final = 128
 HEAD_BYTES_MAX: Final = 64 * 1024  # A message that exceeds this limit or the next is rejected.
 HEAD_FIELDS_MAX: Final = 256
 # Maximum size of a compressed header block. An oversized block must still be decoded, because later
@@ -25,21 +26,19 @@ RESET_RATE_LIMIT: Final = (500, 1000)  # for streams that are cancelled early
 CONTROL_RATE_LIMIT: Final = (500, 50)  # for PING, SETTINGS and oversized headers
 BACKEND_STREAMS_MAX: Final = 100  # concurrent streams, if the backend advertises no limit
 
-_CLIENT_LIMITS: Final = Limits(
-    STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX, CLIENT_ENTRIES_MAX
-)
 _BACKEND_LIMITS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX, WORK_MAX)
 
 
-def new_downstream_connection(head_bytes: int) -> Connection:
-    """Return a server connection that advertises `head_bytes` as its maximum header list size."""
+def new_downstream_connection(head_bytes: int, streams: int = DEFAULT_STREAMS) -> Connection:
+    """Return a server connection that advertises this header list size and number of concurrent streams."""
     settings: dict[int, int] = {
-        Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
+        Setting.MAX_CONCURRENT_STREAMS: streams,
         Setting.INITIAL_WINDOW_SIZE: INITIAL_WINDOW,
         Setting.MAX_HEADER_LIST_SIZE: head_bytes,
         Setting.NO_RFC7540_PRIORITIES: 1,
     }
-    return Connection(settings, _CLIENT_LIMITS, WORKER_BUDGET, server=True)
+    limits = Limits(streams, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX, CLIENT_ENTRIES_MAX)
+    return Connection(settings, limits, WORKER_BUDGET, server=True)
 
 
 def new_upstream_connection() -> Connection:

@@ -1087,7 +1087,8 @@ class Exchange(FilterExchange):
         route.add((self.method, self.status), seconds)
         route.bytes_in += self.bytes_in
         route.bytes_out += self.bytes_out
-        log, failed = worker.log, outcome != "ok" or self.status >= FAILED_STATUS
+        log = worker.log if route.access_log else None
+        failed = outcome != "ok" or self.status >= FAILED_STATUS
         if log is None and not failed:
             return
         self.ended = worker.wall_offset + now

@@ -39,6 +39,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
 
     __slots__ = (
         "_byte_counters",
+        "access_log",
         "body_max",
         "bytes_in",
         "bytes_out",
@@ -69,6 +70,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream
+        self.access_log = route is None or route.access_log
         self.body_max = route.body_max if route is not None else None
         upgrade = route.upgrade if route is not None else UPGRADE
         self.upgrade = frozenset(token.encode() for token in upgrade)

@@ -268,8 +268,10 @@ class ProxyServer(Http2Server):
         match = self.config.router.route(listener.name, host, normalised, method.decode("ascii"), values.get)
         route, name = match.route, match.upstream
         if route is not None and route.split:
-            # If the request lacks the cookie or header, split by client address instead.
-            key = self._hash_key(route.split_by, info, path, fields) or _address_key(info)
+            key = b""
+            if route.split_by != "request":
+                # If the request lacks the cookie or header, split by client address instead.
+                key = self._hash_key(route.split_by, info, path, fields) or _address_key(info)
             name = pick_split_upstream(route, key or self.worker.rng.randbytes(4))
         upstream = self.config.upstreams.get(name) if name else None
         context = self.config.route_context(listener.name, route, name or "")

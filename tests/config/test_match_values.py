@@ -95,3 +95,17 @@ def test_auth_bypass_is_found_among_routes_with_patterns(folder: ConfigDir, cond
     [warning] = folder.load(SMALLEST + routes).warnings
 
     assert "route.beta forwards that path" in warning
+
+
+def test_per_request_split_with_sticky_sessions_causes_a_warning(folder: ConfigDir) -> None:
+    sticky = f"plugins = [{{ use = 'sticky', secret = '{'s' * 32}' }}]"
+
+    [warning] = folder.load(SMALLEST + route("a", "split_by = 'request'", sticky)).warnings
+
+    assert "moves a session between the upstreams" in warning
+
+
+def test_stream_limit_requires_http2(folder: ConfigDir) -> None:
+    listener = "[listener.old]\naddress = ':81'\nhttp2 = false\nlimits.concurrent_streams = 5"
+
+    assert "has no effect" in folder.errors(SMALLEST + listener)[0].message

@@ -1,4 +1,4 @@
-"""Routes that match headers, cookies and query parameters, together with other features."""
+"""Route settings in a running instance: value patterns, per-request splits and `access_log`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from e2e.harness import Backend, Daemon
+from e2e.harness import Backend, Daemon, until
 
 CONFIG = """
 [listener.web]
@@ -22,6 +22,8 @@ regex = { path = "/page", header.user-agent = "~ExampleBot", respond.status = 40
 glob = { path = "/page", header.user-agent = "*OtherBot*", respond.status = 403 }
 site = { path = "/site/", files = "site" }
 guard = { path = "/site/report.html", query.format = "raw*", respond.status = 403 }
+quiet = { path = "/quiet", upstream = "stable", access_log = false }
+canary = { path = "/canary", upstream = { stable = "80%", next = "20%" }, split_by = "request" }
 """
 
 
@@ -71,3 +73,22 @@ def test_requests_and_explain_select_the_same_route(site: Daemon, http2: bool) -
                 assert response.status_code == explained["status"] == expected, (target, headers)
             else:
                 assert response.text.startswith(expected), (target, headers)
+
+
+@pytest.mark.parametrize("http2", [False, True])
+def test_requests_of_one_connection_are_split(site: Daemon, http2: bool) -> None:
+    url = f"http://127.0.0.1:{site.port}/canary"
+    with httpx.Client(http1=not http2, http2=http2, trust_env=False, timeout=30) as client:
+        versions = [client.get(url).text for _ in range(200)]
+    body = {"method": "GET", "url": url, "client": "192.0.2.1"}
+
+    assert 10 <= versions.count("next") <= 80  # More than five standard deviations from the mean of 40.
+    assert site.admin("/v1/explain", "POST", body=body).json()["upstream"] is None
+
+
+def test_route_without_access_log_is_counted_but_not_logged(site: Daemon) -> None:
+    assert [site.ask(path).status for path in ("/quiet", "/quiet", "/logged")] == [200] * 3
+
+    until(lambda: "/logged" in site.out.read_text(), "the last request is logged")
+    until(lambda: 'route="quiet"' in site.admin("/metrics").text, "the route is counted")
+    assert "/quiet" not in site.out.read_text()

@@ -51,9 +51,6 @@ if TYPE_CHECKING:
 
 STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
-# Maximum bytes of buffered uploads that do not count against the connection window. It covers all
-# streams that wait for a backend, which could otherwise block a stream that already has one.
-BUFFERED_UPLOAD_MAX: Final = engines.STREAMS_MAX * INITIAL_WINDOW
 PARSE_BATCH_BYTES: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
 PING_AFTER_S: Final = 60.0  # of silence with open streams before a PING is sent
 GOAWAY_DELAY_S: Final = 1.0  # wait for a moment without open streams before each GOAWAY
@@ -122,6 +119,7 @@ class Http2Connection(Http2Socket):
         "_account",
         "_calm_goaway_sent",
         "_draining_since",
+        "_exempt_max",
         "_fields",
         "_flood_refill_at",
         "_flood_tokens",
@@ -165,9 +163,13 @@ class Http2Connection(Http2Socket):
     def __init__(self, server: Http2Server, http1: ClientConnection) -> None:
         """Take over from `http1`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
-        engine = engines.new_downstream_connection(http1.listener.limits.header_size)
+        limits = http1.listener.limits
+        engine = engines.new_downstream_connection(limits.header_size, limits.concurrent_streams)
         super().__init__(engine, server.worker.loop)
         self._read_paused = 0  # request body bytes that exchanges have not consumed
+        # Maximum bytes of buffered uploads that do not count against the connection window. It covers all
+        # streams that wait for a backend, which could otherwise block a stream that already has one.
+        self._exempt_max = limits.concurrent_streams * INITIAL_WINDOW
         self._unsent = 0  # queued response bytes, as last charged to the worker
         self._account = ClientAccount(now)
         self.header_bytes = self.body_bytes = 0  # the sums over all streams
@@ -185,7 +187,7 @@ class Http2Connection(Http2Socket):
         self.streams: dict[int, Http2Stream] = {}
         self.lagging: set[Http2Stream] = set()  # streams with a blocked or finished response
         self.deadline = NEVER
-        # Requests not yet started (at most STREAMS_MAX), each with its headers and later events.
+        # Requests not yet started (at most one per stream), each with its headers and later events.
         self._waiting: dict[Http2Stream, tuple[HttpFields, list[Event]]] = {}
         self._got_settings = False  # The client's SETTINGS have arrived.
         self._goaway_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
@@ -549,7 +551,7 @@ class Http2Connection(Http2Socket):
         grows = self.worker.buffer_budget > 0 or any(
             each.is_forwarding_body for each in self.streams.values()
         )
-        engine.exempt_bytes = min(self._read_paused, BUFFERED_UPLOAD_MAX if grows else engine.exempt_bytes)
+        engine.exempt_bytes = min(self._read_paused, self._exempt_max if grows else engine.exempt_bytes)
         engine.update_connection_window()
         self.write_soon()
 
