@@ -152,7 +152,7 @@ class Exchange(FilterExchange):
         "request_filter",
         "upstream",
     )  # fmt: skip
-    __deletable__ = ("_outgoing", "_route", "_upstream")  # For mypyc.
+    __deletable__ = ("_outgoing_head", "_route", "_upstream")  # For mypyc.
 
     def __init__(
         self,
