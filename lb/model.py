@@ -19,6 +19,7 @@ from lb.support.host_port import split_host_port
 ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm.
 
 HTTPS = "https://"  # The address prefix of a backend that uses TLS.
+ENABLE_TLS_HINT: Final = "prefix its address with https://, or set the upstream's tls if it is discovered"
 PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
@@ -122,12 +123,19 @@ class ListenerTls:
         minimum: The minimum TLS version, `1.2` or `1.3`.
         client_auth: `none`, `request` or `require`.
         client_ca: The digest of the CA bundle for client certificates, or "".
+        pass_client_cert: Send a verified client certificate to backends in Client-Cert.
     """
 
     certificates: tuple[CertificateRef, ...]
     minimum: str = "1.2"
     client_auth: str = "none"
     client_ca: str = ""
+    pass_client_cert: bool = True
+
+    @property
+    def sets_client_cert(self) -> bool:
+        """Whether the listener generates the Client-Cert header, and so accepts it from no peer."""
+        return self.pass_client_cert and self.client_auth != "none"
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from typing import Any, ParamSpec
 
 from lb.config.plugin_settings import check_settings
 from lb.errors import OperatorError
-from lb.http.client_info import ClientInfo, direct_client
+from lb.http.client_info import ClientCertificate, ClientInfo, direct_client
 from lb.http.headers import Headers
 from lb.http.local_reply import BODILESS, Reply, has_body, reply_body
 from lb.http.message import RequestHead, head_from_pairs
@@ -188,6 +188,9 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     body: bytes | list[bytes] = b"",
     client: str = "192.0.2.1",
     scheme: str = "http",
+    client_cert: bytes | None = None,
+    client_cert_subject: str = "",
+    client_cert_sans: tuple[str, ...] = (),
     response: str = "200 OK",
     response_body: bytes | list[bytes] = b"",
     backends: tuple[str, ...] = ("b1",),
@@ -202,6 +205,7 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     `response` has the same form, such as "404 Not Found\\nX-A: b". A body can be a list of chunks.
     The request goes to the preferred backend, or else to the first one that is not forbidden. An
     entry of `backends` such as "app.example:80 10.0.0.1:80" is one endpoint of a DNS name.
+    The `client_cert` arguments become the request's attributes of the same names.
 
     Use `call` if no event loop is running, and `call_async` for plugins that keep connections open
     between calls.
@@ -209,8 +213,15 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     ctx = context or FakeContext()
     instance = plugin if isinstance(plugin, Plugin) else make(plugin, config, ctx)
     head = request_head(request, body)
+    certificate = None
+    if client_cert is not None or client_cert_subject or client_cert_sans:
+        certificate = ClientCertificate(client_cert or b"", client_cert_subject.encode(), client_cert_sans)
     source = FakeRequestSource(
-        head, direct_client(client, scheme.encode()), ("web", route, upstream), b"test-1", backends
+        head,
+        direct_client(client, scheme.encode(), certificate),
+        ("web", route, upstream),
+        b"test-1",
+        backends,
     )
     outcome = await _run_hooks(instance, Request(source), source, (body, response, response_body))
     if isinstance(instance.ctx, FakeContext):

@@ -156,6 +156,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             ("X-Forwarded-Uri", f"{path}?{req.query}" if req.query else path),
             ("X-Forwarded-For", req.client),
             ("X-Request-ID", req.request_id),
+            *req.client_cert_headers,
         ]
         for name in self.config.headers:
             sent += [(name, value) for value in req.headers.all(name)]

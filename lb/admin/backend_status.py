@@ -95,7 +95,7 @@ def backend_status(
         reason = f"ejected: {CAUSES.get(cause, cause)}"
         unusable = _join_reasons(reason, instance.dns_problem(address))
     if not unusable and needs_resolving(address):
-        problem = _join_reasons(problem, barred.reason or instance.dns_problem(address))
+        problem = _join_reasons(problem, _join_reasons(barred.reason, instance.dns_problem(address)))
     checks = endpoints.values()
     return BackendStatus(
         not unusable,
@@ -120,6 +120,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
     resolved = instance.resolved()  # Read once, because it can change between calls.
     endpoints = _endpoint_checks(instance, upstream, address, resolved)
     ejections = instance.ejected().get(upstream, {})
+    addresses = endpoints_of(address, resolved, _has_discovered_tls(instance, upstream))
     return [
         {
             "address": address,
@@ -128,7 +129,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
             "ejected": endpoint in ejections,
             "ejection": _ejection_dict(ejections.get(endpoint)),
         }
-        for address, (endpoint, check) in zip(endpoints_of(address, resolved), endpoints.items(), strict=True)
+        for address, (endpoint, check) in zip(addresses, endpoints.items(), strict=True)
     ]
 
 
@@ -137,13 +138,18 @@ def _endpoint_checks(
 ) -> dict[str, CheckStatus]:
     """Return the health check state of each of a backend's endpoints, by endpoint ID."""
     default = CheckStatus(Health.CHECKING if _has_health_check(instance, upstream) else Health.UNCHECKED)
-    found = endpoint_ids_of(address, resolved)
+    found = endpoint_ids_of(address, resolved, _has_discovered_tls(instance, upstream))
     return {each: instance.check_status(upstream, each) or default for each in found}
 
 
 def _has_health_check(instance: ControllerApi, upstream: str) -> bool:
     configured = instance.config.upstream.get(upstream)
     return configured is not None and has_health_check(configured.health)
+
+
+def _has_discovered_tls(instance: ControllerApi, upstream: str) -> bool:
+    configured = instance.config.upstream.get(upstream)
+    return configured is not None and configured.tls.discovered
 
 
 def _best_health(checked: bool, endpoints: Mapping[str, CheckStatus]) -> str:

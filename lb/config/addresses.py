@@ -16,6 +16,8 @@ _DECORATED_LISTEN = re.compile(r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s
 UNIX_PATH_MAX = 107  # the size of sockaddr_un.sun_path, minus the NUL
 HOST_NAME_MAX = 253
 _KUBERNETES = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0-9-]{1,63})?")
+# Attempts to combine discovery with TLS, such as Caddy's `srv+https://`. Used for error hints.
+_SECURE_SERVICE = re.compile(r"(?:(srv|kubernetes)\+https|https(?:\+|://)(srv|kubernetes))://(.*)")
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?", re.IGNORECASE)
 
 
@@ -102,6 +104,11 @@ def parse_backend_address(text: str) -> Address:
         return Address(host=_parse_srv_name(text), service="srv://")
     if text.startswith("kubernetes://"):
         return Address(host=_parse_kubernetes_service(text), service="kubernetes://")
+    if found := _SECURE_SERVICE.fullmatch(text):
+        raise BadAddressError(
+            f'"{text}" is not an address',
+            f'write "{found[1] or found[2]}://{found[3]}", and add tls = {{}} to the upstream to enable TLS',
+        )
     if text.startswith("_") and ":" not in text:
         raise BadAddressError(f'"{text}" has no port', f'write "srv://{text}"')
     _reject_file_path(text)
@@ -161,10 +168,13 @@ def _parse_kubernetes_service(text: str) -> str:
     """Validate only the syntax. The service itself is looked up at run time."""
     found = _KUBERNETES.fullmatch(text.removeprefix("kubernetes://"))
     if found:
+        port = found[0].partition(":")[2]
+        if port.isdigit() and not 1 <= int(port) <= 65535:
+            raise BadAddressError(f'"{port}" is not a port', "it must be between 1 and 65535")
         return found[0]
     raise BadAddressError(
         f'"{text}" is not a valid Kubernetes service address',
-        'write "kubernetes://NAMESPACE/SERVICE:PORT", where PORT is an optional port name',
+        'write "kubernetes://NAMESPACE/SERVICE:PORT", where PORT is an optional port name or number',
     )
 
 

@@ -10,6 +10,7 @@ import os
 import ssl
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import blake2b
@@ -17,7 +18,7 @@ from typing import Any, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
+from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
 from lb.config.cross_checks import Finding
 from lb.config.permission_hints import permission_hint
@@ -53,6 +54,7 @@ class CertKeyPair:
     A certificate and its private key. `not_before` and `not_after` are Unix times in seconds.
 
     `missing_issuer` names the issuer whose intermediate certificate the file lacks, if any.
+    `allows_client_auth` is false if the extendedKeyUsage rules out use as a client certificate.
     """
 
     digest: str
@@ -61,6 +63,7 @@ class CertKeyPair:
     not_after: float
     pem: bytes = field(repr=False)
     missing_issuer: str = ""
+    allows_client_auth: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +88,7 @@ def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
         missing = "" if others else _public_issuer_name(leaf)
         names, not_after = _dns_names(leaf), leaf.not_valid_after_utc.timestamp()
         not_before = leaf.not_valid_before_utc.timestamp()
+        client_auth = _allows_client_auth(leaf)
     except ValueError:
         raise BadCertificateError(f"{cert} contains no PEM certificate") from None
     except (x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType) as error:
@@ -93,7 +97,7 @@ def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
         raise BadCertificateError(f"{key} contains no PEM private key", key=True)
     pem = chain.rstrip() + b"\n" + secret
     _check_key_matches(pem, cert, key)
-    return CertKeyPair(_digest(pem), names, not_before, not_after, pem, missing)
+    return CertKeyPair(_digest(pem), names, not_before, not_after, pem, missing, client_auth)
 
 
 def read_ca_bundle(name: str) -> CaBundle:
@@ -203,7 +207,24 @@ def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, s
         yield key_path, upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
 
 
+def _client_auth_warnings(config: Config) -> Iterator[str]:
+    """Warn about client certificates that servers will reject because of their key usage."""
+    users: dict[tuple[str, str], str] = {}
+    for path, cert, key, _, _ in _non_listener_cert_files(config):
+        if cert and path[0] != "admin":
+            users.setdefault((cert, key), ".".join(map(str, path)))
+    for (cert, key), user in users.items():
+        with suppress(BadCertificateError):  # Already reported by `_find_errors`.
+            if not read_cert_and_key(cert, key).allows_client_auth:
+                yield (
+                    f"{cert} is the client certificate of {user}, but its extendedKeyUsage lacks"
+                    " clientAuth, so servers will reject it with the TLS alert unsupported_certificate:"
+                    " obtain a certificate for client authentication, for example from a private CA"
+                )
+
+
 def _find_warnings(config: Config) -> Iterator[str]:
+    yield from _client_auth_warnings(config)
     now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time
     for cert, key in sorted(cert_key_paths(config)):
         try:
@@ -274,6 +295,15 @@ def _dns_names(leaf: x509.Certificate) -> tuple[str, ...]:
         common = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         return tuple(str(each.value).lower() for each in common[:1])
     return tuple(name.lower() for name in extension.value.get_values_for_type(x509.DNSName))
+
+
+def _allows_client_auth(leaf: x509.Certificate) -> bool:
+    """Whether a certificate has no extendedKeyUsage, or one with clientAuth (RFC 5280 4.2.1.12)."""
+    try:
+        usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return True
+    return ExtendedKeyUsageOID.CLIENT_AUTH in usages
 
 
 def _public_issuer_name(leaf: x509.Certificate) -> str:

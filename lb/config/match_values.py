@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from lb.config.http_types import TOKEN
 from lb.config.secrets import Secret
 from lb.config.value_types import REDACTED, Text, ValueType, quote_value, value_error
+from lb.http.headers import CLIENT_CERT_HEADERS
 from lb.http.value_patterns import PatternKind, ValuePattern, mask_pattern
 
 _LITERAL_HINT = 'to match the value exactly as it is written, put "=" in front of it'
@@ -54,6 +55,11 @@ class MatchedHeaderName(ValueType):
         text = self.require_str(value)
         if not TOKEN.fullmatch(text):
             raise value_error(f"{quote_value(text)} is not a valid header name")
+        if text.lower() in CLIENT_CERT_HEADERS:
+            raise value_error(
+                f"a route cannot match {quote_value(text)}, because any client could send this header",
+                "check the verified certificate in a plugin, with forward_auth, or in the backend",
+            )
         return _reject_name_pattern(text).lower()
 
 

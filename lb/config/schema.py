@@ -305,11 +305,15 @@ class Listener(SectionWithInternals):
     client_auth: Annotated[str, Choice(("none", "request", "require"))] = setting(
         "none",
         'Client certificate authentication (mTLS): "none" disables it, "request" makes a'
-        ' certificate optional, and "require" makes it mandatory. The certificate\'s subject is'
-        " sent to backends in the X-Client-Cert-Subject header.",
+        ' certificate optional, and "require" makes it mandatory. The certificate\'s subject and'
+        " subject alternative names are sent to backends in the X-Client-Cert-Subject and"
+        " X-Client-Cert-SAN headers.",
     )
     client_ca: File | None = setting(
         None, "CA certificates (PEM file) for verifying client certificates.", "clients-ca.pem"
+    )
+    pass_client_cert: Bool = setting(
+        True, "Send the whole verified client certificate to backends in the Client-Cert header (RFC 9440)."
     )
     ready_path: Annotated[str, UrlPath()] | None = setting(
         None,
@@ -386,7 +390,7 @@ class Listener(SectionWithInternals):
     @model_validator(mode="after")
     def _check_tls(self) -> Listener:
         if not self.tls:
-            for key in ("tls_min", "client_auth", "client_ca"):
+            for key in ("tls_min", "client_auth", "client_ca", "pass_client_cert"):
                 if key in self.model_fields_set and getattr(self, key) != (
                     type(self).model_fields[key].default
                 ):
@@ -402,6 +406,12 @@ class Listener(SectionWithInternals):
                 'client_ca has no effect while client_auth is "none"',
                 'add client_auth = "require"',
                 at=("client_ca",),
+            )
+        elif self.client_auth == "none" and not self.pass_client_cert:
+            raise value_error(
+                'pass_client_cert has no effect while client_auth is "none"',
+                "remove it",
+                at=("pass_client_cert",),
             )
         return self
 

@@ -89,7 +89,7 @@ class Health(Section):
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
     tls: Bool = setting(
-        True, "Use TLS for health checks of https:// backends. If false, they are checked over plain HTTP."
+        True, "Use TLS for health checks of backends that use TLS. If false, checks use plain HTTP."
     )
     host: String | None = setting(
         None,
@@ -284,10 +284,15 @@ class Buffer(Section):
 
 
 class UpstreamTls(Section):
-    """TLS settings for backends whose address starts with https://."""
+    """TLS settings for https:// backends and for discovered backends."""
 
     noun = "an upstream's tls"
 
+    discovered: Bool = setting(
+        True,
+        "Use TLS for the endpoints of kubernetes:// and srv:// backends. If the upstream has no tls"
+        " table, they use plain HTTP.",
+    )
     verify: Bool = setting(True, "Verify the backend's certificate and host name.")
     ca: Annotated[str, FileName(allow_empty=True)] = setting(
         "",
@@ -297,8 +302,9 @@ class UpstreamTls(Section):
     server_name: Annotated[str, Text(allow_empty=True)] = setting(
         "",
         "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the"
-        ' backend\'s address. The value "host" uses the Host header of each request, for backends'
-        " with virtual hosts.",
+        " backend's address, to SERVICE.NAMESPACE.svc for Kubernetes, and to the domain of an SRV"
+        ' name. The value "host" uses the Host header of each request, for backends with virtual'
+        " hosts.",
         "api.internal",
     )
     cert: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -377,7 +383,11 @@ class Upstream(Section):
     drain: Drain = setting(
         Drain(), "Time limits for the in-flight requests of a backend that is drained or removed."
     )
-    tls: UpstreamTls = setting(UpstreamTls(), "TLS settings for backends whose address starts with https://.")
+    tls: UpstreamTls = setting(
+        UpstreamTls(discovered=False),
+        "TLS settings for https:// backends. This table also enables TLS for kubernetes:// and srv://"
+        " backends, even if it is empty.",
+    )
     host_header: Annotated[str, BackendHost()] = setting(
         "preserve",
         'Host header to send to backends: "preserve" passes on the client\'s Host header,'

@@ -76,10 +76,12 @@ class DnsAnswer:
     Attributes:
         addresses: The addresses of a host (`ip`), or the endpoints of a service (`ip:port`).
         ttl: How long the result is valid, in seconds.
-        unresolved: The service's targets that yielded no address.
+        unresolved: Describes the listed endpoints that are unusable, each with its reason.
         weights: The SRV weight of each endpoint. Empty if all records have the same weight.
         unanswered: The IP versions (4, 6) whose addresses may be missing, because a query has had
             no response yet.
+        inactive: Describes the listed endpoints that are left out in normal operation, such as pods
+            that are not ready, each with its reason. Unlike `unresolved`, they cause no warning.
     """
 
     addresses: tuple[str, ...]
@@ -87,6 +89,7 @@ class DnsAnswer:
     unresolved: tuple[str, ...] = ()
     weights: Mapping[str, float] = field(default_factory=dict)
     unanswered: frozenset[int] = frozenset()
+    inactive: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -190,12 +193,26 @@ class DnsClient:
         offered = [record for record in answer if record.target != dns.name.root and record.port]
         additional = _additional_addresses(answer.response)
         failures: list[LookupFailedError] = []
+        unusable = sorted(
+            f"{_srv_target(record)} (its SRV record has port 0)"
+            for record in answer
+            if record.target != dns.name.root and not record.port
+        )
         for priority in sorted({record.priority for record in offered})[:PRIORITIES_MAX]:
             targets = [record for record in offered if record.priority == priority]
             found = await self._resolve_targets(resolver, targets, additional)
             if isinstance(found, DnsAnswer):
-                return replace(found, ttl=min(ttl, found.ttl))
-            failures.append(found)
+                standby = sorted(
+                    f"{_srv_target(record)}:{record.port} (standby with SRV priority {record.priority})"
+                    for record in offered
+                    if record.priority > priority
+                )
+                unresolved = (*unusable, *found.unresolved)
+                return replace(found, ttl=min(ttl, found.ttl), unresolved=unresolved, inactive=tuple(standby))
+            failures.append(type(found)(0, f"SRV target {min(map(_srv_target, targets))}: {found.strerror}"))
+            unusable += sorted({f"{_srv_target(record)} ({found.strerror})" for record in targets})
+        if unusable and not failures:
+            raise NoSuchNameError(0, "the SRV records have port 0, so the service is unavailable")
         raise (
             failures[0] if failures else NoSuchNameError(0, "the SRV record marks the service as unavailable")
         )
@@ -207,7 +224,10 @@ class DnsClient:
         additional: Mapping[str, DnsAnswer],
     ) -> DnsAnswer | LookupFailedError:
         """Return the endpoints of the SRV records of one priority, or the error if none."""
-        unresolved = [_srv_target(record) for record in records[TARGETS_MAX:]]
+        unresolved = [
+            f"{_srv_target(record)} (over the limit of {TARGETS_MAX} targets)"
+            for record in records[TARGETS_MAX:]
+        ]
         records = records[:TARGETS_MAX]
         rdtypes, slots = _address_types(), _make_semaphores(TARGET_QUERIES_MAX)
         hosts: dict[str, DnsAnswer] = {}
@@ -230,7 +250,7 @@ class DnsClient:
                 share = max(record.weight, 0.1) / len(ips)
                 weights |= {join_host_port(ip, record.port): share for ip in ips}
             elif any(each.error is not None for each in host_queries[host]):
-                unresolved.append(host)
+                unresolved.append(f"{host} ({_lookup_error(host_queries[host]).strerror})")
         return DnsAnswer(
             tuple(sorted(weights)),
             min(each.ttl for each in hosts.values()),

@@ -5,6 +5,9 @@ The client lists the slices and then watches for changes. It repeats both when t
 takes at most a minute. A watch is never resumed, so a restarted or restored API server, a dead
 connection and an expired token are all handled in the same way.
 
+EndpointSlices have the names of a Service's ports, but only the pods' port numbers. If an address
+gives a number or no port, the Service is therefore read as well. Permission for that is optional.
+
 No client library is used. Zones, topology hints and multiple Kubernetes clusters are not supported.
 """
 
@@ -13,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import os
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -37,6 +40,7 @@ LIST_INTERVAL_S: Final = 1.0  # Minimum time between list requests, however soon
 LIST_BYTES_MAX: Final = 16 << 20
 FILE_BYTES_MAX: Final = 1 << 20
 REASON_MAX: Final = 300
+LISTED_MAX: Final = 3  # EndpointSlices named in one message.
 QUERY_FAILED: Final = "cannot query the Kubernetes API server"
 BAD_RESPONSE: Final = "the server's response is not a valid Kubernetes API response"
 EVENT_BYTES_MAX: Final = 4 << 20  # One slice: 100 endpoints are 26 KB, and it may hold 1,000.
@@ -44,10 +48,11 @@ PORT_MAX: Final = 65_535
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 
 Slice = Mapping[str, Any]  # An EndpointSlice, discovery.k8s.io/v1.
+Spec = Mapping[str, Any]  # The `spec` of a Service, v1.
 
 
 class Service(NamedTuple):
-    """A parsed `kubernetes://shop/web:http`. `port` is empty if the service's port is unnamed."""
+    """A parsed `kubernetes://shop/web:http`. `port` is a name, a number or empty."""
 
     namespace: str
     name: str
@@ -61,59 +66,168 @@ class Service(NamedTuple):
         return cls(namespace, name, port)
 
 
-def ready_endpoints(slices: Iterable[Slice], port: str, bad: list[str] | None = None) -> tuple[str, ...]:
+class Port(NamedTuple):
+    """A port of a Service or of an EndpointSlice. `number` is not validated."""
+
+    name: str
+    number: Any
+    protocol: str
+
+    def __str__(self) -> str:
+        number = self.number if self.protocol == "TCP" else f"{self.number}/{self.protocol}"
+        return f"{self.name}:{number}" if self.name else str(number)
+
+
+class PortSelector(NamedTuple):
     """
-    Return the endpoints (`ip:port`) of a service that should receive requests.
+    Selects a port of each EndpointSlice by `name` or, if that is None, by the pods' port `number`.
+
+    With `unlisted`, `number` is used although the slices list no ports. The default selects nothing.
+    """
+
+    name: str | None = None
+    number: int = 0
+    unlisted: bool = False
+
+    def select(self, item: Slice) -> Port | None:
+        """Return the selected TCP port of a slice, or None if the slice does not have it."""
+        if self.unlisted:
+            return Port("", self.number, "TCP")
+        for port in _ports_of(item):
+            matches = port.number == self.number if self.name is None else port.name == self.name
+            if matches and port.protocol == "TCP":
+                return port
+        return None
+
+
+def _ports_of(item: Slice | Spec) -> list[Port]:
+    """Return the ports that a slice or a Service lists, without malformed entries."""
+    rows = item.get("ports")
+    return [
+        Port(str(row.get("name") or ""), row.get("port"), str(row.get("protocol") or "TCP"))
+        for row in (rows if isinstance(rows, list) else ())
+        if isinstance(row, dict)
+    ]
+
+
+def _port_names(*items: Slice | Spec) -> set[str]:
+    """Return the names of the TCP ports that slices or a Service list."""
+    return {port.name for item in items for port in _ports_of(item) if port.protocol == "TCP"}
+
+
+def choose_port(written: str, slices: Collection[Slice], spec: Spec | None) -> PortSelector:
+    """
+    Decide which port an address means.
+
+    A name takes precedence over a number, because names may consist of digits. A number is the
+    Service's port, as in an Ingress, or otherwise the pods' port. No port means the only TCP port.
+
+    Args:
+        written: The port as written in the address, or "" if it is omitted.
+        slices: The Service's EndpointSlices.
+        spec: The Service, or None if it could not be read.
+    """
+    names = _port_names(*slices) if spec is None else _port_names(spec)
+    if written in names:
+        return PortSelector(written)
+    if not written:
+        return PortSelector(names.pop()) if len(names) == 1 else PortSelector()
+    if not written.isdigit():
+        return PortSelector(written)
+    number = int(written)
+    if spec is not None:
+        for port in _ports_of(spec):
+            if port.number == number and port.protocol == "TCP":
+                return PortSelector(port.name)
+    # A headless Service may have no ports at all.
+    return PortSelector(number=number, unlisted=spec is not None and not _ports_of(spec))
+
+
+def select_endpoints(slices: Collection[Slice], port: str, spec: Spec | None = None) -> DnsAnswer:
+    """
+    Return the endpoints (`ip:port`) that should receive requests, and why the others should not.
 
     These are the ready endpoints or, if there are none, the terminating ones that are still
     serving, as in kube-proxy. A dual-stack service lists the same pods in both address families, so
-    only one family is used, preferably IPv4.
-
-    A malformed slice or endpoint is skipped, and described in `bad`.
+    only one family is used, preferably IPv4. See `choose_port` for the arguments.
     """
-    bad = [] if bad is None else bad
-    found: dict[tuple[bool, str], dict[str, None]] = {}  # Keyed by (terminating, family).
-    for each in slices:
+    selector = choose_port(port, slices, spec)
+    unusable: list[str] = []
+    listed: list[_Endpoint] = []
+    without_port = []
+    for item in slices:
         try:
-            for terminating, family, address in _serving_endpoints(each, port, bad):
-                found.setdefault((terminating, family), {})[address] = None
+            if not item.get("endpoints"):
+                continue
+            if (family := item.get("addressType")) not in ("IPv4", "IPv6"):
+                unusable.append(f"EndpointSlice {_slice_name(item)} (address type {family} is not supported)")
+            elif (selected := selector.select(item)) is None:
+                without_port.append(item)
+            else:
+                listed += _parse_endpoints(item, selected.number, unusable)
         except MALFORMED:
-            bad.append(f"the malformed EndpointSlice {_slice_name(each)}")
-    for terminating in (False, True):
-        for family in ("IPv4", "IPv6"):
-            if addresses := found.get((terminating, family)):
-                return tuple(sorted(addresses))
-    return ()
+            unusable.append(f"the malformed EndpointSlice {_slice_name(item)}")
+    if without_port:
+        where = ", ".join(sorted(map(_slice_name, without_port))[:LISTED_MAX])
+        unusable.insert(0, f"the pods in {where} ({_explain_missing_port(port, without_port, spec)})")
+    best = min(((each.terminating, each.family) for each in listed if each.serving), default=None)
+    used = [each for each in listed if each.serving and (each.terminating, each.family) == best]
+    pods = {each.pod for each in used}
+    inactive: dict[str, str] = {}  # By pod, so that a dual-stack pod is reported once.
+    for each in sorted(listed):
+        if each.pod not in pods:
+            reason = (
+                "terminating" if each.terminating else "IPv4 is preferred" if each.serving else "not ready"
+            )
+            inactive.setdefault(each.pod, f"{each.address} ({reason})")
+    addresses = tuple(sorted({each.address for each in used}))
+    return DnsAnswer(addresses, 0.0, tuple(unusable), inactive=tuple(inactive.values()))
 
 
-def _serving_endpoints(item: Slice, port: str, bad: list[str]) -> Iterator[tuple[bool, str, str]]:
-    """Yield (terminating, address family, address) for each serving endpoint of a slice."""
-    numbers = [
-        row.get("port")
-        for row in item.get("ports") or ()
-        if isinstance(row, dict)
-        and (row.get("name") or "") == port
-        and (row.get("protocol") or "TCP") == "TCP"
-    ]
-    family = item.get("addressType", "")
-    if not numbers or family not in ("IPv4", "IPv6"):
-        return
-    number = numbers[0]
+class _Endpoint(NamedTuple):
+    """An endpoint of a slice. `pod` is the name of its pod, or its address if it has no pod."""
+
+    family: str
+    address: str
+    pod: str
+    serving: bool
+    terminating: bool
+
+
+def _parse_endpoints(item: Slice, number: Any, unusable: list[str]) -> Iterator[_Endpoint]:
+    """Yield a slice's endpoints with port `number`. Describe malformed ones in `unusable`."""
     if type(number) is not int or not 0 < number <= PORT_MAX:
         raise ValueError(f"{number!r} is not a port")
+    family = item["addressType"]
     parse = ipaddress.IPv4Address if family == "IPv4" else ipaddress.IPv6Address
-    for endpoint in item.get("endpoints") or ():
+    for endpoint in item["endpoints"]:
         try:
             conditions = endpoint.get("conditions") or {}
             ready = conditions.get("ready") is not False  # The API defines unset as ready.
             terminating = conditions.get("terminating") is True
-            serves = conditions.get("serving", ready) is not False
-            if (ready and not terminating) or (serves and terminating):
-                # All addresses of an endpoint belong to the same pod, so use the first.
-                ip = parse(str(endpoint["addresses"][0]))
-                yield terminating, family, join_host_port(str(ip), number)
+            serving = conditions.get("serving", ready) is not False if terminating else ready
+            # All addresses of an endpoint belong to the same pod, so use the first.
+            address = join_host_port(str(parse(str(endpoint["addresses"][0]))), number)
+            pod = str((endpoint.get("targetRef") or {}).get("name") or address)
+            yield _Endpoint(family, address, pod, serving, terminating)
         except MALFORMED:
-            bad.append(f"a malformed endpoint in {_slice_name(item)}")
+            unusable.append(f"a malformed endpoint in {_slice_name(item)}")
+
+
+def _explain_missing_port(written: str, slices: Collection[Slice], spec: Spec | None) -> str:
+    """Explain that slices lack the port of an address, and list the ports that exist."""
+
+    def list_ports(*items: Slice | Spec) -> str:
+        ports = sorted({str(port) for item in items for port in _ports_of(item)})
+        return ", ".join(ports)[:REASON_MAX] or "none"
+
+    problem = f'no TCP port "{written}"' if written else "the address must specify one TCP port"
+    reason = f"{problem}; the pods' ports: {list_ports(*slices)}"
+    if spec is not None:
+        return f"{reason}; the Service's ports: {list_ports(spec)}"
+    if written.isdigit():
+        return f"{reason}; to use the Service's port numbers, the Role must allow get on services"
+    return reason
 
 
 def _slice_name(item: Any) -> str:
@@ -149,16 +263,21 @@ class KubernetesClient:
             async with self._new_session() as session:
                 slices, version = await self._list_slices(session, service)
                 if not slices:
-                    raise NoSuchNameError(0, f"namespace {service.namespace} has no service {service.name}")
+                    spec = await self._get_spec(session, service)
+                    raise NoSuchNameError(0, _explain_no_slices(service, spec))
+                spec, port_names = None, None
                 changed = asyncio.Event()
                 watch = self._watch_slices(session, service, version, slices, changed)
                 watching = asyncio.get_running_loop().create_task(watch)
                 try:
                     while slices and not watching.done():
                         changed.clear()
-                        bad: list[str] = []
-                        found = ready_endpoints(slices.values(), service.port, bad)
-                        if (now := DnsAnswer(found, 0.0, tuple(bad))) != last:
+                        current = list(slices.values())
+                        if (names := _port_names(*current)) != port_names:  # The Service may have changed.
+                            port_names, spec = names, None
+                            if service.port not in names and (not service.port or service.port.isdigit()):
+                                spec = await self._get_spec(session, service)
+                        if (now := select_endpoints(current, service.port, spec)) != last:
                             last = now
                             yield now
                             await asyncio.sleep(UPDATE_INTERVAL_S)
@@ -184,7 +303,7 @@ class KubernetesClient:
         except (OSError, ValueError) as error:
             raise LookupFailedError(0, f"{settings.ca}: {error_reason(error)}") from None
         return aiohttp.ClientSession(
-            url,
+            f"{url}/",  # The URL may have a path, as with Rancher, and request paths are relative to it.
             headers=headers,
             connector=aiohttp.TCPConnector(ssl=context),
             read_bufsize=EVENT_BYTES_MAX // 2,  # aiohttp allows lines of twice this size.
@@ -194,31 +313,29 @@ class KubernetesClient:
         self, session: aiohttp.ClientSession, service: Service
     ) -> tuple[dict[str, Slice], str]:
         """Return a service's slices by name, and the resourceVersion at which to start a watch."""
-        try:
-            async with asyncio.timeout(LIST_TIMEOUT_S), session.get(**_request_args(service)) as response:
-                body = await response.content.read(LIST_BYTES_MAX)
-                while chunk := await response.content.read(LIST_BYTES_MAX):
-                    body += chunk
-                    if len(body) > LIST_BYTES_MAX:
-                        raise LookupFailedError(
-                            0, f"the EndpointSlice list is larger than {LIST_BYTES_MAX >> 20} MiB"
-                        )
-                data = orjson.loads(body) if response.status == HTTPStatus.OK else {}
-        except TimeoutError:
-            raise LookupFailedError(
-                0, f"the API server did not respond within {LIST_TIMEOUT_S:g} s"
-            ) from None
-        except (aiohttp.ClientError, OSError) as error:
-            raise LookupFailedError(0, f"{QUERY_FAILED}: {error_reason(error)}") from None
-        except orjson.JSONDecodeError:
-            raise LookupFailedError(0, BAD_RESPONSE) from None
-        if response.status != HTTPStatus.OK:
-            raise LookupFailedError(0, _format_api_error(response.status, service, body))
+        status, data, body = await _get_json(session, **_request_args(service))
+        if status != HTTPStatus.OK:
+            raise LookupFailedError(0, _format_api_error(status, service, body))
         try:
             slices = {name: each for each in data["items"] or () if (name := _slice_name(each))}
             return slices, data["metadata"]["resourceVersion"]
         except (KeyError, TypeError):
             raise LookupFailedError(0, BAD_RESPONSE) from None
+
+    async def _get_spec(self, session: aiohttp.ClientSession, service: Service) -> Spec | None:
+        """
+        Return a Service's spec, or None if it does not exist or the Role does not allow reading it.
+
+        Raises:
+            LookupFailedError: The request failed for another reason. Returning None instead could
+                move traffic to a different port during an outage.
+        """
+        path = f"api/v1/namespaces/{service.namespace}/services/{service.name}"
+        status, data, body = await _get_json(session, url=path)
+        if status not in (HTTPStatus.OK, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+            raise LookupFailedError(0, _format_api_error(status, service, body))
+        spec = data.get("spec") if isinstance(data, dict) else None
+        return spec if isinstance(spec, dict) else None
 
     async def _watch_slices(
         self,
@@ -246,6 +363,39 @@ class KubernetesClient:
             pass  # The next list request shows whether this was more than a closed connection.
         finally:
             changed.set()
+
+
+async def _get_json(session: aiohttp.ClientSession, **request: Any) -> tuple[int, Any, bytes]:
+    """
+    Send a GET request. Return the status, the decoded body if the status is 200, and the raw body.
+
+    Raises:
+        LookupFailedError: There was no complete response, or it was too large or not JSON.
+    """
+    try:
+        async with asyncio.timeout(LIST_TIMEOUT_S), session.get(**request) as response:
+            body = await response.content.read(LIST_BYTES_MAX)
+            while chunk := await response.content.read(LIST_BYTES_MAX):
+                body += chunk
+                if len(body) > LIST_BYTES_MAX:
+                    raise LookupFailedError(0, f"the response is larger than {LIST_BYTES_MAX >> 20} MiB")
+            return response.status, orjson.loads(body) if response.status == HTTPStatus.OK else None, body
+    except TimeoutError:
+        raise LookupFailedError(0, f"the API server did not respond within {LIST_TIMEOUT_S:g} s") from None
+    except (aiohttp.ClientError, OSError) as error:
+        raise LookupFailedError(0, f"{QUERY_FAILED}: {error_reason(error)}") from None
+    except orjson.JSONDecodeError:
+        raise LookupFailedError(0, BAD_RESPONSE) from None
+
+
+def _explain_no_slices(service: Service, spec: Spec | None) -> str:
+    """Explain why a service has no EndpointSlices. `spec` is None if it could not be read."""
+    if spec is None:
+        return f"namespace {service.namespace} has no service {service.name} with EndpointSlices"
+    if spec.get("type") == "ExternalName":
+        name = str(spec.get("externalName"))[:REASON_MAX]
+        return f'service {service.name} has type ExternalName and no pods: use the address "{name}:PORT"'
+    return f"service {service.name} has no EndpointSlices: check that it has a selector"
 
 
 def _read_file(name: str) -> bytes:
@@ -286,7 +436,7 @@ def apply_watch_event(event: Any, slices: dict[str, Slice]) -> bool:
 def _request_args(service: Service, more: Mapping[str, str] | None = None) -> dict[str, Any]:
     """Return the request arguments (`url` and `params`) for a service's slices."""
     selector = f"kubernetes.io/service-name={service.name}"
-    path = f"/apis/discovery.k8s.io/v1/namespaces/{service.namespace}/endpointslices"
+    path = f"apis/discovery.k8s.io/v1/namespaces/{service.namespace}/endpointslices"
     return {"url": path, "params": {"labelSelector": selector, **(more or {})}}
 
 

@@ -19,7 +19,7 @@ from random import Random
 from lb.config.schema import Config
 from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
-from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, backend_addresses, needs_resolving
+from lb.ipc.endpoints import KUBERNETES, Resolved, Weights, backend_addresses, is_service, needs_resolving
 from lb.model import HTTPS
 from lb.net.ip import unmap_ipv4
 from lb.registry import Registry
@@ -90,6 +90,7 @@ class Resolver:
         # By host: the number of consecutive "no such name" results, and the time of the first.
         self._nxdomain: dict[str, tuple[int, float]] = {}
         self._unused: dict[str, str] = {}  # By host: a message listing the ignored addresses.
+        self._warned: set[str] = set()  # Hosts whose ignored addresses have been logged.
         self.errors: dict[str, str] = {}  # By host: why the last lookup failed.
 
     @property
@@ -201,6 +202,7 @@ class Resolver:
         self._nxdomain.pop(host, None)
         self.errors.pop(host, None)
         self._unused.pop(host, None)
+        self._warned.discard(host)
         self._untried.discard(host)
         self._weights.pop(host, None)
 
@@ -240,8 +242,8 @@ class Resolver:
         )
         if retained:
             self._unconfirmed[host] = retained
-        self._addresses[host], unused = _normalize_addresses(host, (*found.addresses, *retained))
-        self._record_unused(host, (*found.unresolved, *unused))
+        self._addresses[host], unused = _normalize_addresses((*found.addresses, *retained))
+        self._record_unused(host, (*found.unresolved, *unused), found.inactive)
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
             self._resolved = {}  # Force `_publish` to notify, even if the addresses are unchanged.
@@ -262,14 +264,21 @@ class Resolver:
         done = self._loop.time()
         self._notify_at = done + PAUSE_FACTOR * (done - start)
 
-    def _record_unused(self, host: str, unused: Sequence[str]) -> None:
-        before = self._unused.pop(host, "")
-        if unused:
+    def _record_unused(self, host: str, unusable: Sequence[str], inactive: Sequence[str]) -> None:
+        """Record why endpoints are left out. Warn once if any is unusable or none is left."""
+        self._unused.pop(host, None)
+        empty = not self._addresses[host]
+        if unused := (*unusable, *inactive):
             more = len(unused) - LISTED_MAX
             listed = ", ".join(unused[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
             self._unused[host] = f"not used: {listed}"
-            if not before:
-                log.warning("some addresses of %s are %s", host, self._unused[host])
+        elif empty:
+            self._unused[host] = "the service has no endpoints" if is_service(host) else "it has no address"
+        if not unusable and not (empty and inactive):
+            self._warned.discard(host)
+        elif host not in self._warned:
+            self._warned.add(host)
+            log.warning("%s addresses of %s are %s", "all" if empty else "some", host, self._unused[host])
 
     def _record_failure(self, host: str, error: LookupFailedError) -> None:
         reason = error.strerror or str(error)
@@ -301,7 +310,7 @@ class Resolver:
         resolved = {}
         for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
-            port = "" if _is_service(address) else f":{address.rpartition(':')[2]}"
+            port = "" if is_service(address) else f":{address.rpartition(':')[2]}"
             if answer := self._addresses.get(_lookup_name(address)):
                 resolved[address] = tuple(f"{scheme}{each}{port}" for each in answer)
         if resolved != self._resolved:
@@ -313,14 +322,9 @@ def _lookup_name(address: str) -> str:
     """Return the name to look up: the hostname, or the whole address of a service."""
     if not needs_resolving(address):
         raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
-    if _is_service(address):
+    if is_service(address):
         return address
     return split_host_port(address.removeprefix(HTTPS))[0]
-
-
-def _is_service(address: str) -> bool:
-    """Return whether an address is a service, whose endpoints have their own ports."""
-    return address.startswith((SRV, KUBERNETES))
 
 
 def _is_watched(host: str) -> bool:
@@ -328,18 +332,20 @@ def _is_watched(host: str) -> bool:
     return host.startswith(KUBERNETES)
 
 
-def _normalize_addresses(host: str, answer: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _normalize_addresses(answer: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """
     Normalise and sort addresses, so that equivalent results compare equal.
 
-    Returns the addresses to use, and those beyond `ADDRESSES_MAX`.
+    Returns the addresses to use, and a description of each other address.
     """
     # Skip scoped addresses (fe80::1%eth0): they are valid on one link only, which Accord does not
     # support.
     found = {_split_ip_port(text) for text in answer if "%" not in text}
     ordered = sorted(found, key=lambda each: (each[0].version, int(each[0]), each[1]))
     written = tuple(join_host_port(str(ip), port).removesuffix(":") for ip, port in ordered)
-    return written[:ADDRESSES_MAX], written[ADDRESSES_MAX:]
+    unused = [f"{text} (scoped addresses are not supported)" for text in answer if "%" in text]
+    unused += [f"{text} (over the limit of {ADDRESSES_MAX} addresses)" for text in written[ADDRESSES_MAX:]]
+    return written[:ADDRESSES_MAX], tuple(unused)
 
 
 def _split_ip_port(text: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, str]:

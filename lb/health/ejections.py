@@ -198,7 +198,7 @@ def ejection_pool(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
     return {
         address: endpoint_health(upstream, address, sources) not in FAILING
         for row in _active_backends(upstream, sources)
-        for address in endpoint_ids_of(row.address, sources.resolved)
+        for address in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls)
     }
 
 

@@ -28,8 +28,9 @@ from lb import __version__
 from lb.config.schema import Health
 from lb.health import http2_probe
 from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
-from lb.model import HTTPS, endpoint_id, sni_from_host
+from lb.model import ENABLE_TLS_HINT, HTTPS, endpoint_id, sni_from_host
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
+from lb.net.tls import alert_hint, received_alert
 from lb.plugin.loader import PLUGIN_FAILURES, PluginError, find_extensions, format_error, load_module
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.linux import is_local_exhaustion
@@ -55,16 +56,7 @@ _CERTIFICATE_HINTS = {
     **dict.fromkeys((62, 64), "; set the upstream's tls.server_name to a name in the certificate"),
 }
 _NO_TLS_HINT = "; if that port uses plain HTTP, remove https:// or set health.tls = false"
-_SNI_HINT = "; if the backend requires a different SNI name, set the upstream's tls.server_name"
-_TLS_HINTS = {
-    "WRONG_VERSION_NUMBER": _NO_TLS_HINT,
-    "RECORD_LAYER_FAILURE": _NO_TLS_HINT,
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
-        "; configure a client certificate with the upstream's tls.cert and tls.key"
-    ),
-    "TLSV1_UNRECOGNIZED_NAME": _SNI_HINT,
-    "TLSV1_ALERT_INTERNAL_ERROR": _SNI_HINT,
-}
+_TLS_HINTS = {"WRONG_VERSION_NUMBER": _NO_TLS_HINT, "RECORD_LAYER_FAILURE": _NO_TLS_HINT}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,11 +155,11 @@ class ProbeClient:
         except aiohttp.ServerDisconnectedError:
             reason = "the backend closed the connection without a response"
             if target.tls is None:
-                reason += "; if the backend uses TLS, prefix its address with https://"
+                reason += f"; if the backend uses TLS, {ENABLE_TLS_HINT}"
         except (aiohttp.ClientResponseError, aiohttp.ClientPayloadError) as error:
             reason = f"invalid response: {error}"
             if re.search(TLS_ALERT, reason):
-                reason = "the backend uses TLS: prefix its address with https://"
+                reason = f"the backend uses TLS: {ENABLE_TLS_HINT}"
         except OSError as error:
             reason, inconclusive = _format_connect_error(error), _is_local_exhaustion(error, target)
         except aiohttp.ClientError as error:
@@ -259,7 +251,7 @@ async def _check_http_response(
         if not any(first <= status <= last for first, last in check.expected):
             reason = f"status {status}, expected {check.expect}"
             if status == 400 and target.tls is None and await _body_matches(response, PLAIN_TO_TLS):
-                reason += "; the backend requires TLS: prefix its address with https://"
+                reason += f"; the backend requires TLS: {ENABLE_TLS_HINT}"
             else:
                 reason += _host_hint(target, status)
             return ProbeResult(False, reason[:REASON_MAX])
@@ -425,6 +417,8 @@ def _format_connect_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         message = f"certificate verification failed: {error.verify_message.rstrip('.')}"
         return message + _CERTIFICATE_HINTS.get(error.verify_code, "")
+    if alert := received_alert(error):
+        return f"the backend sent the TLS alert {alert}{alert_hint(alert)}"
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)
         return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_HINTS.get(reason, "")

@@ -157,10 +157,11 @@ def _upstream_targets(
         # Include draining and disabled backends, so their health is known when they are re-enabled.
         host = backend_hostname(row.address)
         in_service = row.state == State.ACTIVE and row.weight > 0
+        addresses = allowed_endpoints(row, sources.resolved, sources.admins)
         tls = None
-        if context is not None and check.tls and row.address.startswith(HTTPS):
+        if context is not None and check.tls and addresses and addresses[0].startswith(HTTPS):
             tls = context(config, name)
-        for address in allowed_endpoints(row, sources.resolved, sources.admins):
+        for address in addresses:
             host_header = upstream.host_header  # The same Host header as for proxied requests.
             if host_header in ("preserve", "backend"):
                 host_header = endpoint_authority(address, host)

@@ -80,7 +80,8 @@ _DICTIONARY: Final = re.compile(_MEMBER.pattern + rb"(?:[ \t]*,[ \t]*" + _MEMBER
 
 # Headers that the proxy generates for each client or request.
 _PER_CLIENT_HEADERS: Final = frozenset(
-    {b"forwarded", b"x-client-cert-subject", b"x-forwarded-for", b"x-real-ip", b"x-request-id"}
+    b"client-cert forwarded x-client-cert-san x-client-cert-subject x-forwarded-for x-real-ip"
+    b" x-request-id".split()
 )
 _NOT_UPDATED_BY_304: Final = frozenset(  # A 304 does not update these (RFC 9111 3.2).
     {b"content-encoding", b"content-length", b"content-range", b"content-type"}

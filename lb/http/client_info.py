@@ -10,6 +10,7 @@ the client. Entries further to the left are ignored, because the client could ha
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
@@ -27,6 +28,39 @@ _PROTO = re.compile(rb"https?|wss?")
 _PROTO_OF_WEBSOCKET = {b"ws": b"http", b"wss": b"https"}  # Traefik sends these.
 _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _HOST = re.compile(rb"[A-Za-z0-9._~:\[\]-]{1,255}")
+# Bytes that are escaped in X-Client-Cert-SAN, so that one name cannot pass for several.
+_SAN_ESCAPED = re.compile(rb'[^!-~]|[,"\\]')
+
+
+class ClientCertificate:
+    """
+    A client's verified TLS certificate. Treat it as immutable.
+
+    Attributes:
+        der: The certificate in DER format.
+        subject: The subject as an RFC 4514 string in ASCII. It may be empty (RFC 5280 4.1.2.6).
+        sans: The subject alternative names, such as `DNS:a.example` or `URI:spiffe://a.example/b`.
+        header_lines: The headers for the backend, each preceded by CRLF.
+    """
+
+    __slots__ = ("der", "header_lines", "sans", "subject")
+
+    def __init__(self, der: bytes, subject: bytes, sans: tuple[str, ...], *, pass_der: bool = True) -> None:
+        """With `pass_der`, the headers include the whole certificate in Client-Cert (RFC 9440 2.2)."""
+        self.der = der
+        self.subject = subject
+        self.sans = sans
+        lines = b"\r\nX-Client-Cert-Subject: " + subject if subject else b""
+        if sans:
+            escaped = [_SAN_ESCAPED.sub(_escape_byte, name.encode()) for name in sans]
+            lines += b"\r\nX-Client-Cert-SAN: " + b", ".join(escaped)
+        if pass_der and der:
+            lines += b"\r\nClient-Cert: :" + b64encode(der) + b":"
+        self.header_lines = lines
+
+
+def _escape_byte(found: re.Match[bytes]) -> bytes:
+    return b"\\" + found[0].hex().upper().encode()
 
 
 class ClientInfo:
@@ -43,26 +77,28 @@ class ClientInfo:
             expect an IP address in this header.
         host: The X-Forwarded-Host from a trusted proxy, or None.
         request_id: The X-Request-Id from a trusted proxy, or None.
-        subject: The subject of the peer's client certificate, or b"".
+        certificate: The peer's verified client certificate, or None.
         trusted: The peer is a trusted proxy.
     """
 
     __slots__ = (
         "address",
+        "certificate",
         "forwarded_for",
         "host",
         "proto",
         "real_ip",
         "request_id",
-        "subject",
         "trusted",
     )  # fmt: skip
 
-    def __init__(self, address: str, chain: bytes, proto: bytes, subject: bytes) -> None:
+    def __init__(
+        self, address: str, chain: bytes, proto: bytes, certificate: ClientCertificate | None
+    ) -> None:
         self.address = address
         self.forwarded_for = chain
         self.proto = proto
-        self.subject = subject
+        self.certificate = certificate
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None
         self.request_id: bytes | None = None
@@ -70,15 +106,17 @@ class ClientInfo:
 
     def with_original_host(self, host: bytes | None) -> ClientInfo:
         """Return a copy that records the original host, for use when a plugin rewrites Host."""
-        info = ClientInfo(self.address, self.forwarded_for, self.proto, self.subject)
+        info = ClientInfo(self.address, self.forwarded_for, self.proto, self.certificate)
         info.host, info.request_id, info.trusted = host, self.request_id, self.trusted
         return info
 
 
-def direct_client(address: str, proto: bytes = b"http", subject: bytes = b"") -> ClientInfo:
+def direct_client(
+    address: str, proto: bytes = b"http", certificate: ClientCertificate | None = None
+) -> ClientInfo:
     """Return the client info for a connection's direct peer."""
     chain = b"unknown" if address == UNIX else address.encode()
-    return ClientInfo(address, chain, proto, subject)
+    return ClientInfo(address, chain, proto, certificate)
 
 
 def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks) -> ClientInfo:
@@ -105,7 +143,7 @@ def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks
         chain = ",".join(entries).encode("latin-1")
     proto = _single_header_value(block, b"x-forwarded-proto", _PROTO) or client.proto
     chain = (chain + b", " if chain else b"") + client.forwarded_for
-    info = ClientInfo(address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.subject)
+    info = ClientInfo(address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.certificate)
     info.host = _single_header_value(block, b"x-forwarded-host", _HOST)
     info.request_id = _single_header_value(block, b"x-request-id", _REQUEST_ID)
     info.trusted = True

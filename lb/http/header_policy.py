@@ -31,6 +31,7 @@ HOP_BY_HOP: Final = frozenset(
 _GENERATED: Final = frozenset(
     {
         b"forwarded",
+        b"x-client-cert-san",
         b"x-client-cert-subject",
         b"x-forwarded-for",
         b"x-forwarded-host",

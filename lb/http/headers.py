@@ -39,15 +39,10 @@ FRAMING_HEADERS: Final = frozenset(
 """Headers that frame or route a message. Plugins may read them, but only the proxy writes them."""
 RESPONSE_READ_ONLY: Final = FRAMING_HEADERS - {"via"}
 """The same for responses. The proxy adds no Via to a response, so plugins may change it."""
-GENERATED_HEADERS: Final = frozenset(
-    {
-        "x-client-cert-subject",
-        "x-forwarded-for",
-        "x-forwarded-host",
-        "x-forwarded-proto",
-        "x-real-ip",
-        "x-request-id",
-    }
+CLIENT_CERT_HEADERS: Final = frozenset({"client-cert", "x-client-cert-san", "x-client-cert-subject"})
+"""Headers that describe a verified client certificate; see `ClientCertificate`."""
+GENERATED_HEADERS: Final = CLIENT_CERT_HEADERS | frozenset(
+    {"x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip", "x-request-id"}
 )
 """Headers that the proxy generates. A client's own values are dropped; see `ClientInfo`."""
 

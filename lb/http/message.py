@@ -7,6 +7,7 @@ in HTTP/1.1 syntax, so that forwarding them to an HTTP/1.1 backend needs no seri
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 NAMES_CACHED_MAX: Final = 1024  # Header names whose rule is memoised.
 NAME_CACHED_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
+_CLIENT_CERT_LINE: Final = re.compile(rb"\r\nclient-cert(?:-chain)?:[^\r]*", re.IGNORECASE)
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
@@ -66,9 +68,14 @@ class RequestFields:
         self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
         self.names: i64 = ANY_NAME  # `name_bit` mask of `forwarded`; a clear bit means absent
 
-    def trust_identity_headers(self) -> None:
-        """Forward the identity headers too. Call this only on a connection from a trusted proxy."""
-        self.forwarded += self.identity
+    def trust_identity_headers(self, *, drop_client_cert: bool = False) -> None:
+        """
+        Forward the identity headers too. Call this only on a connection from a trusted proxy.
+
+        Set `drop_client_cert` if the listener generates Client-Cert. Backends then rely on that
+        header, and the trusted proxy may have passed on a client's value (RFC 9440 2.4).
+        """
+        self.forwarded += _CLIENT_CERT_LINE.sub(b"", self.identity) if drop_client_cert else self.identity
         self.names = ANY_NAME
         self.identity = b""
 

@@ -70,8 +70,8 @@ def build_request_headers(
         framing += _hop_by_hop_lines(fields, upgrade)
     client_host = client.host or fields.host
     forwarded = b"\r\nX-Forwarded-Host: " + client_host if client_host else b""
-    if client.subject:
-        forwarded += b"\r\nX-Client-Cert-Subject: " + client.subject
+    if client.certificate is not None:
+        forwarded += client.certificate.header_lines
     fields.memo_key = key
     fields.memo = b"".join((
         b"\r\nHost: ", host, fields.forwarded, framing,

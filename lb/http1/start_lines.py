@@ -12,6 +12,7 @@ from typing import Final
 
 from lb.errors import BackendError, ClientError
 from lb.http.target import split_absolute_target
+from lb.model import ENABLE_TLS_HINT
 
 # A target must not contain `#` (RFC 9112 3.2). Servers that truncate it there would see a different
 # path.
@@ -142,7 +143,7 @@ def _diagnose_bad_request(data: bytes) -> str:
 
 def _diagnose_bad_response(data: bytes) -> str:
     if data.startswith(b"\x15\x03"):
-        return "the backend uses TLS: prefix its address with https://"
+        return f"the backend uses TLS: {ENABLE_TLS_HINT}"
     if data.startswith(b"\0\0") and data[3:4] == b"\4":  # A SETTINGS frame.
         return "the backend supports only HTTP/2, but the upstream is configured for HTTP/1.1"
     return "the backend's response is not HTTP; check its port"

@@ -44,7 +44,7 @@ from lb.ipc.endpoints import (
     needs_resolving,
 )
 from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, build_worker_config, sources_by_digest
-from lb.model import Endpoint, Health, State, WorkerConfig
+from lb.model import HTTPS, Endpoint, Health, State, WorkerConfig
 
 if TYPE_CHECKING:
     from lb.config import schema
@@ -132,6 +132,7 @@ class _EncodedUpstream:
     rows: Sequence[BackendRow]
     bodies: dict[str, bytes]
     admins: Container[str]
+    discovered_tls: bool
 
 
 class SnapshotBuilder:
@@ -236,6 +237,7 @@ class SnapshotBuilder:
             and last.source is source
             and source is not None
             and last.forced == forced
+            and last.discovered_tls == upstream.tls.discovered
             and last.admins is sources.admins
             and _resolutions(last.names, sources) == last.resolutions
         ):
@@ -250,7 +252,9 @@ class SnapshotBuilder:
         reusable = last if known and last and last.admins is sources.admins else None
         addresses = [allowed_endpoints(row, sources.resolved, sources.admins) for row in rows]
         bodies = _encode_upstream(name, rows, addresses, sources.weights, reusable)
-        return _EncodedUpstream(source, forced, names, resolutions, rows, bodies, sources.admins)
+        return _EncodedUpstream(
+            source, forced, names, resolutions, rows, bodies, sources.admins, upstream.tls.discovered
+        )
 
 
 def _resolutions(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
@@ -291,8 +295,9 @@ def _encode_upstream(
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
                 continue
             host = (backend_hostname(row.address),) if needs_resolving(row.address) else ()
-            shares = weights.get(row.address) or dict.fromkeys(each, 1.0)
-            total = sum(shares.get(address, 1.0) for address in each)
+            listed = weights.get(row.address, {})
+            shares = {address: listed.get(address.removeprefix(HTTPS), 1.0) for address in each}
+            total = sum(shares.values())
             for address in each or ("",):
                 weight = endpoint_weight(row.weight, total / shares.get(address, 1.0), scale)
                 endpoints.append((row.key, address, weight, row.state, row.backup, *host))

@@ -29,6 +29,8 @@ Resolved = Mapping[str, tuple[str, ...]]  # Endpoint addresses, by backend addre
 Weights = Mapping[str, Mapping[str, float]]  # Relative endpoint weights, by backend address.
 
 _SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The `_service._proto.` labels of an SRV name.
+# Consul's SRV names, `_SERVICE._TAG[.service][.DATACENTER].consul`, have no domain of their own.
+_CONSUL_SERVICE = re.compile(r"_([^.]+)\._[^.]+\.(?:service\.)?((?:[^.]+\.)*consul)")
 
 
 class BackendRow(NamedTuple):
@@ -41,12 +43,18 @@ class BackendRow(NamedTuple):
     backup: bool
     from_file: bool = True  # A config file specifies this address.
     networks: tuple[str, ...] | None = None  # Allowed networks of endpoints; None allows all.
+    discovered_tls: bool = False  # The upstream's `tls.discovered`.
+
+
+def is_service(address: str) -> bool:
+    """Whether an address names a service, whose endpoints have their own ports."""
+    return address.startswith((SRV, KUBERNETES))
 
 
 @lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def needs_resolving(address: str) -> bool:
     """Whether a backend's address must be resolved before connecting."""
-    if address.startswith((SRV, KUBERNETES)):
+    if is_service(address):
         return True
     address = address.removeprefix(HTTPS)
     if address.startswith(("unix:", "[")):
@@ -56,14 +64,24 @@ def needs_resolving(address: str) -> bool:
     return not host.rpartition(".")[2].isdigit()
 
 
-def endpoints_of(address: str, resolved: Resolved) -> tuple[str, ...]:
-    """Return a backend's endpoint addresses. An unresolved name has none."""
-    return resolved.get(address, ()) if needs_resolving(address) else (address,)
+def endpoints_of(address: str, resolved: Resolved, discovered_tls: bool = False) -> tuple[str, ...]:
+    """
+    Return a backend's endpoint addresses. An unresolved name has none.
+
+    `discovered_tls` is the upstream's `tls.discovered`, which gives the endpoints of a service the
+    `https://` prefix. The resolver cannot add it, because upstreams share the results for a service.
+    """
+    if not needs_resolving(address):
+        return (address,)
+    endpoints = resolved.get(address, ())
+    if discovered_tls and is_service(address):
+        return tuple(HTTPS + each for each in endpoints)
+    return endpoints
 
 
 def allowed_endpoints(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
     """Return the endpoints of a backend that Accord is allowed to connect to."""
-    endpoints = endpoints_of(row.address, resolved)
+    endpoints = endpoints_of(row.address, resolved, row.discovered_tls)
     if row.from_file:
         return endpoints
     return tuple(
@@ -106,6 +124,10 @@ def backend_hostname(address: str) -> str:
     if not needs_resolving(address):
         return ""
     if address.startswith(SRV):  # `_http._tcp.app.example` gives app.example.
+        # The targets are not used for this: whoever can forge a DNS response could choose the name
+        # that the certificate is verified against (RFC 9525 6.1.1).
+        if consul := _CONSUL_SERVICE.fullmatch(address.removeprefix(SRV)):
+            return f"{consul[1]}.service.{consul[2]}"
         return _SERVICE.sub("", address.removeprefix(SRV), count=1)
     if address.startswith(KUBERNETES):  # `shop/web:http` gives web.shop.svc.
         namespace, _, name = address.removeprefix(KUBERNETES).partition(":")[0].partition("/")
@@ -114,26 +136,32 @@ def backend_hostname(address: str) -> str:
     return split_host_port(address.removeprefix(HTTPS))[0].rstrip(".")
 
 
-def endpoint_ids_of(address: str, resolved: Resolved) -> list[str]:
+def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool) -> list[str]:
     """Return the IDs of a backend's endpoints, which key health statuses and ejections."""
     host = backend_hostname(address)
-    return [endpoint_id(each, host) for each in endpoints_of(address, resolved)]
+    return [endpoint_id(each, host) for each in endpoints_of(address, resolved, discovered_tls)]
 
 
-def make_backend_row(key: str, backend: BackendEntry, declared: FileBackend | None) -> BackendRow:
+def make_backend_row(
+    key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
+) -> BackendRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
     from_file = declared is not None and declared.address == backend.address
-    policy = from_file, backend.networks
+    policy = from_file, backend.networks, discovered_tls
     return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 
 def backend_rows(name: str, upstream: schema.Upstream, entry: UpstreamEntry | None) -> list[BackendRow]:
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
+    tls = upstream.tls.discovered
     if entry is not None:
         declared = {} if entry.view is None else entry.view.said
-        return [make_backend_row(key, backend, declared.get(key)) for key, backend in entry.backends.items()]
+        return [
+            make_backend_row(key, backend, declared.get(key), tls) for key, backend in entry.backends.items()
+        ]
     return [
-        BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup) for b in upstream.backends or ()
+        BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup, discovered_tls=tls)
+        for b in upstream.backends or ()
     ]
 
 

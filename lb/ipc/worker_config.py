@@ -169,6 +169,7 @@ def _build_listener_tls(listener: schema.Listener, certificates: Certificates) -
         minimum=listener.tls_min,
         client_auth=listener.client_auth,
         client_ca=certificates.ca_digest(listener.client_ca),
+        pass_client_cert=listener.pass_client_cert,
     )
 
 

@@ -1,9 +1,12 @@
-"""TLS helpers: creating contexts, loading certificates from memory, and formatting subjects."""
+"""TLS helpers: creating contexts, loading certificates from memory, and describing peers and alerts."""
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Final
 
 from lb.support.linux import create_memfd
@@ -22,6 +25,39 @@ _SHORT_NAMES: Final = {  # RFC 4514 3
     "domainComponent": "DC",
     "userId": "UID",
 }
+# OpenSSL's text for an alert from the peer. Some alerts lack the word "alert".
+_ALERT: Final = re.compile(r"\] (?:sslv3|ssl/tls|tlsv1|tlsv13) (?:alert )?([a-z ]*[a-z])")
+_CHECK_CERT: Final = "the backend rejected the client certificate in the upstream's tls.cert"
+_ADD_CERT: Final = "configure a client certificate with the upstream's tls.cert and tls.key"
+_SET_SNI: Final = "if the backend requires a different SNI name, set the upstream's tls.server_name"
+# The alerts with which a server rejects a client's certificate (RFC 8446 6.2), and hints for them.
+CLIENT_CERT_ALERTS: Final = {
+    "access_denied": _CHECK_CERT,
+    "bad_certificate": f"{_CHECK_CERT}, or requires one",
+    "certificate_expired": f"{_CHECK_CERT}: renew it",
+    "certificate_required": _ADD_CERT,
+    "certificate_revoked": _CHECK_CERT,
+    "certificate_unknown": _CHECK_CERT,
+    "handshake_failure": f"if the backend requires mTLS, {_ADD_CERT}",
+    "unknown_ca": f"{_CHECK_CERT}: check that it trusts the CA and that the file has the whole chain",
+    "unsupported_certificate": f"{_CHECK_CERT}: check that its extendedKeyUsage includes clientAuth",
+}
+_ALERT_HINTS: Final = {**CLIENT_CERT_ALERTS, "internal_error": _SET_SNI, "unrecognized_name": _SET_SNI}
+
+
+def received_alert(error: BaseException | None) -> str:
+    """
+    Return the name (RFC 8446 6.2) of the peer's alert that caused an error, or "" if none did.
+
+    This reads the error's text, because aiohttp wraps SSLError and keeps only the text.
+    """
+    found = _ALERT.search(str(error))
+    return found[1].replace(" ", "_") if found else ""
+
+
+def alert_hint(alert: str) -> str:
+    """Return advice for an alert from a backend, starting with "; ", or "" if there is none."""
+    return f"; {_ALERT_HINTS[alert]}" if alert in _ALERT_HINTS else ""
 
 
 def new_context(side: int) -> ssl.SSLContext:
@@ -86,6 +122,18 @@ def format_subject_dn(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
         for each in subject
     ]
     return ",".join(reversed(parts)).encode("ascii")
+
+
+def format_sans(names: Iterable[tuple[str, object]]) -> tuple[str, ...]:
+    """Format the `subjectAltName` of `getpeercert`, omitting names that have no standard text form."""
+    found = []
+    for kind, value in names:
+        if kind in ("DNS", "URI", "email"):
+            found.append(f"{kind}:{value}")
+        elif kind == "IP Address":
+            with suppress(ValueError):  # Its length is neither 4 nor 16 bytes.
+                found.append(f"IP:{ip_address(str(value).strip())}")
+    return tuple(found)
 
 
 def _no_passphrase() -> bytes:

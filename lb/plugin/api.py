@@ -172,8 +172,32 @@ class Request(RequestState):
 
     @property
     def client_cert_subject(self) -> str:
-        """The subject of the client's TLS certificate, or "" if there is none."""
-        return self._origin.client_info.subject.decode("latin-1")
+        """The subject of the client's TLS certificate, or "" if it is empty or there is no certificate."""
+        certificate = self._origin.client_info.certificate
+        return "" if certificate is None else certificate.subject.decode("latin-1")
+
+    @property
+    def client_cert_sans(self) -> tuple[str, ...]:
+        """
+        The subject alternative names of the client's TLS certificate, or () if there are none.
+
+        Each name starts with its type: "DNS:", "URI:", "email:" or "IP:".
+        """
+        certificate = self._origin.client_info.certificate
+        return () if certificate is None else certificate.sans
+
+    @property
+    def client_cert(self) -> bytes | None:
+        """The client's verified TLS certificate in DER format, or None if it presented none."""
+        certificate = self._origin.client_info.certificate
+        return None if certificate is None else certificate.der
+
+    @property
+    def client_cert_headers(self) -> list[tuple[str, str]]:
+        """The names and values of the headers that describe the client's certificate to backends."""
+        certificate = self._origin.client_info.certificate
+        lines = [] if certificate is None else certificate.header_lines.decode().split("\r\n")[1:]
+        return [(name, value) for name, _, value in (line.partition(": ") for line in lines)]
 
     @property
     def listener(self) -> str:

@@ -293,7 +293,8 @@ class ProxyServer(Http2Server):
         if trust is None or client.info.address not in trust:
             return client.info
         if fields.identity:
-            fields.trust_identity_headers()
+            tls = client.listener.tls
+            fields.trust_identity_headers(drop_client_cert=tls is not None and tls.sets_client_cert)
         return forwarded_client(fields.block, client.info, trust)
 
     def _hash_key(self, source: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
+from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
 from config.harness import ConfigDir
+from lb.config.match_values import MatchedHeaderName
 
 SITE = """
 [listener.web]
@@ -23,7 +26,11 @@ backends = ["127.0.0.1:1"]
 """
 
 
-def as_certbot_leaves_them(folder: Path, issuer_at: str = "http://r1.example/") -> None:
+def as_certbot_leaves_them(
+    folder: Path,
+    issuer_at: str = "http://r1.example/",
+    usages: Sequence[x509.ObjectIdentifier] = (ExtendedKeyUsageOID.SERVER_AUTH,),
+) -> None:
     """Write a certificate that links to its issuer, both alone and with the full chain."""
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "R1")])
@@ -40,6 +47,7 @@ def as_certbot_leaves_them(folder: Path, issuer_at: str = "http://r1.example/") 
         .not_valid_before(now - timedelta(days=1))
         .not_valid_after(now + timedelta(days=1))
         .add_extension(x509.AuthorityInformationAccess([access]), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .sign(key, hashes.SHA256())
         .public_bytes(Encoding.PEM)
         for name in (subject, issuer)
@@ -63,3 +71,21 @@ def test_root_from_a_ca_directory_is_trusted_by_clients(folder: ConfigDir) -> No
     as_certbot_leaves_them(folder.path, "ldap:///CN=R1,CN=AIA,CN=Services")
 
     assert not folder.load(SITE.format(cert="cert")).warnings
+
+
+@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+def test_client_certificate_without_client_auth_causes_a_warning(
+    folder: ConfigDir, usage: x509.ObjectIdentifier
+) -> None:
+    as_certbot_leaves_them(folder.path, usages=[usage])
+    site = SITE.format(cert="fullchain").replace('"127.0.0.1:1"', '"https://127.0.0.1:1"')
+
+    warnings = folder.load(site + 'tls = { cert = "fullchain.pem", key = "a.key" }').warnings
+    expected = "of upstream.app.tls, but its extendedKeyUsage lacks clientAuth"
+    assert [expected in each for each in warnings] == [True] * (usage == ExtendedKeyUsageOID.SERVER_AUTH)
+
+
+@pytest.mark.parametrize("name", ["Client-Cert", "X-Client-Cert-SAN", "x-client-cert-subject"])
+def test_route_cannot_match_a_client_certificate_header(name: str) -> None:
+    with pytest.raises(ValueError, match="any client could send this header"):
+        MatchedHeaderName().parse(name)

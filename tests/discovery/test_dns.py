@@ -147,6 +147,16 @@ def test_srv_lookup_returns_the_targets_with_the_best_priority() -> None:
         found = ask(server, "srv://_http._tcp.app.test")
         assert sorted(found.addresses) == ["10.0.0.1:8001", "10.0.0.2:8001", "[2001:db8::1]:8002"]
         assert found.ttl == 9.0
+        assert found.inactive == ("far.test:8003 (standby with SRV priority 20)",)
+        server.records["_http._tcp.app.test.", "SRV"] = [
+            "1 5 1 no.test.",
+            "1 5 0 one.test.",
+            "2 5 3 far.test.",
+        ]
+        assert ask(server, "srv://_http._tcp.app.test").unresolved == (
+            "one.test (its SRV record has port 0)",
+            "no.test (the name does not exist (NXDOMAIN))",
+        )
         server.records["_http._tcp.app.test.", "SRV"] = ["10 5 8001 one.test.", "10 5 1 no.test."]
         assert ask(server, "srv://_http._tcp.app.test").addresses == ("10.0.0.1:8001", "10.0.0.2:8001")
         server.records["_http._tcp.app.test.", "SRV"] = ["0 0 0 ."]

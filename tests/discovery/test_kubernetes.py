@@ -14,8 +14,8 @@ from aiohttp import web
 
 from lb.config.kubernetes import Kubernetes
 from lb.discovery import kubernetes
-from lb.discovery.dns import LookupFailedError, NoSuchNameError
-from lb.discovery.kubernetes import KubernetesClient, ready_endpoints
+from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
+from lb.discovery.kubernetes import KubernetesClient, select_endpoints
 
 SEEN: dict[str, Any] = json.loads(Path(__file__).with_name("slices-1.34.json").read_text())
 WEB = "kubernetes://shop/web:http"
@@ -25,7 +25,7 @@ WEB = "kubernetes://shop/web:http"
 def test_slices_from_a_real_api_server_are_parsed(case: str) -> None:
     seen = SEEN[case]
 
-    assert sorted(ready_endpoints(seen["slices"], seen["port"])) == seen["endpoints"]
+    assert list(select_endpoints(seen["slices"], seen["port"]).addresses) == seen["endpoints"]
 
 
 def slice_of(name: str, *addresses: str, ready: bool = True, version: str = "7") -> dict[str, Any]:
@@ -43,9 +43,68 @@ def test_unready_and_unsupported_endpoints_are_skipped() -> None:
     other_protocol = slice_of("c", "10.0.0.3")
     other_protocol["ports"][0]["protocol"] = "UDP"
 
-    assert ready_endpoints([hand_written, names, other_protocol], "http") == ("10.0.0.1:80",)
-    assert ready_endpoints([slice_of("a", "10.0.0.1", ready=False)], "http") == ()
-    assert ready_endpoints([{**slice_of("a"), "endpoints": None}], "http") == ()
+    found = select_endpoints([hand_written, names, other_protocol], "http")
+    assert found.addresses == ("10.0.0.1:80",)
+    assert found.unresolved == (
+        """the pods in c (no TCP port "http"; the pods' ports: http:80/UDP)""",
+        "EndpointSlice b (address type FQDN is not supported)",
+    )
+    found = select_endpoints([slice_of("a", "10.0.0.1", ready=False)], "http")
+    assert (found.addresses, found.inactive) == ((), ("10.0.0.1:80 (not ready)",))
+    assert select_endpoints([{**slice_of("a"), "endpoints": None}], "http") == DnsAnswer((), 0.0)
+
+
+def test_terminating_and_ipv6_only_pods_are_reported_but_dual_stack_pods_are_not() -> None:
+    v4 = slice_of("a", "10.0.0.1", "10.0.0.2")
+    v6: dict[str, Any] = slice_of("b", "fd00::1", "fd00::3") | {"addressType": "IPv6"}
+    v4["endpoints"][0]["targetRef"] = v6["endpoints"][0]["targetRef"] = {"name": "web-1"}
+    v4["endpoints"][1]["conditions"] = {"ready": False, "serving": True, "terminating": True}
+
+    found = select_endpoints([v4, v6], "http")
+    assert found.addresses == ("10.0.0.1:80",)
+    assert found.inactive == ("10.0.0.2:80 (terminating)", "[fd00::3]:80 (IPv4 is preferred)")
+
+
+def ports(numbers: dict[str, int]) -> dict[str, Any]:
+    return {"ports": [{"name": name, "port": number} for name, number in numbers.items()]}
+
+
+@pytest.mark.parametrize(
+    ("written", "pods", "service", "expected"),
+    [
+        ("80", {"web": 8080}, {"web": 80}, 8080),
+        ("80", {"": 8080}, {"": 80}, 8080),
+        ("8080", {"web": 8080}, {"web": 80}, 8080),
+        ("8080", {"web": 8080}, None, 8080),
+        ("8080", {"web": 8080, "admin": 9090}, {"web": 80, "admin": 8080}, 9090),
+        ("80", {"80": 8080, "admin": 80}, None, 8080),
+        ("8080", {}, {}, 8080),
+        ("", {"web": 8080}, None, 8080),
+        ("", {"web": 8080}, {"web": 80}, 8080),
+        ("80", {"web": 8080}, None, "web:8080; to use the Service's port numbers, the Role must allow get"),
+        ("81", {"web": 8080}, {"web": 80}, "the Service's ports: web:80"),
+        ("8080", {}, {"web": 80}, "the pods' ports: none"),
+        ("http", {"web": 8080}, None, """no TCP port "http"; the pods' ports: web:8080"""),
+        (
+            "",
+            {"web": 8080, "admin": 9090},
+            None,
+            "must specify one TCP port; the pods' ports: admin:9090, web",
+        ),
+        ("", {"admin": 9090}, {"web": 80, "admin": 90}, "must specify one TCP port"),
+    ],
+)
+def test_port_is_selected_by_name_or_number_or_else_explained(
+    written: str, pods: dict[str, int], service: dict[str, int] | None, expected: int | str
+) -> None:
+    spec = None if service is None else ports(service)
+    found = select_endpoints([slice_of("a", "10.0.0.1") | ports(pods)], written, spec)
+
+    if isinstance(expected, int):
+        assert found == DnsAnswer((f"10.0.0.1:{expected}",), 0.0)
+    else:
+        assert not found.addresses
+        assert expected in found.unresolved[0]
 
 
 class Api:
@@ -54,6 +113,7 @@ class Api:
     def __init__(self) -> None:
         self.slices = [slice_of("a", "10.0.0.1")]
         self.status = 200
+        self.spec: dict[str, Any] | int = 403  # The Service, or the status of requests for it.
         self.is_another = False  # Act as an unrelated JSON server.
         self.lists = 0
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
@@ -63,6 +123,10 @@ class Api:
         self.asked.append({**request.query, "path": request.path, **request.headers})
         if self.status != 200 or self.is_another:
             return web.json_response({"message": "because"}, status=self.status)
+        if request.path.endswith("/api/v1/namespaces/shop/services/web"):
+            if isinstance(self.spec, int):
+                return web.json_response({"message": "because"}, status=self.spec)
+            return web.json_response({"spec": self.spec})
         if "watch" not in request.query:
             self.lists += 1
             version = {"resourceVersion": str(self.lists)}
@@ -78,7 +142,9 @@ class Api:
 
 
 @asynccontextmanager
-async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterator[tuple[Api, Any]]:
+async def cluster(
+    monkeypatch: pytest.MonkeyPatch, folder: Path, address: str = WEB, prefix: str = ""
+) -> AsyncIterator[tuple[Api, Any]]:
     """Serve a fake API, and yield it with a watcher for one service."""
     monkeypatch.setattr(kubernetes, "LIST_INTERVAL_S", 0.01)
     api = Api()
@@ -90,10 +156,10 @@ async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterato
     await site.start()
     (folder / "token").write_text("secret\n")
     client = KubernetesClient()
-    url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    url = f"http://127.0.0.1:{runner.addresses[0][1]}{prefix}"
     client.configure(Kubernetes(server=url, token_file=str(folder / "token")))
     try:
-        async with aclosing(client.watch_service(WEB)) as answers:
+        async with aclosing(client.watch_service(address)) as answers:
             yield api, answers
     finally:
         api.events.put_nowait(None)
@@ -202,11 +268,12 @@ async def test_missing_service_and_unreachable_server_are_reported(
     ],
 )
 def test_a_malformed_endpoint_is_skipped(bad: object) -> None:
-    one, skipped = slice_of("a", "10.0.0.1", "10.0.0.2"), list[str]()
+    one = slice_of("a", "10.0.0.1", "10.0.0.2")
     one["endpoints"].insert(1, bad)
 
-    assert ready_endpoints([one], "http", skipped) == ("10.0.0.1:80", "10.0.0.2:80")
-    assert skipped == ["a malformed endpoint in a"]
+    found = select_endpoints([one], "http")
+    assert found.addresses == ("10.0.0.1:80", "10.0.0.2:80")
+    assert found.unresolved == ("a malformed endpoint in a",)
 
 
 @pytest.mark.parametrize(
@@ -231,3 +298,33 @@ async def test_a_malformed_slice_is_skipped_in_a_list_and_in_a_watch(
         api.tell("MODIFIED", slice_of("a", "10.0.0.2"))
         assert (await anext(answers)).addresses == ("10.0.0.2:80",)
         assert api.lists == 1
+
+
+async def test_service_port_number_follows_a_renamed_port(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:8000", "/k8s/c1") as (api, answers):
+        api.spec = ports({"http": 8000})
+        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+        api.spec = ports({"web": 8000})
+        api.tell("MODIFIED", slice_of("a", "10.0.0.1") | ports({"web": 81}))
+        assert (await anext(answers)).addresses == ("10.0.0.1:81",)
+    assert all(each["path"].startswith("/k8s/c1/api") for each in api.asked)
+
+
+async def test_only_a_denied_service_lookup_falls_back_to_the_pod_port(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:80") as (api, answers):
+        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+        api.spec = 500
+        api.events.put_nowait(None)
+        with pytest.raises(LookupFailedError, match="returned 500"):
+            await anext(answers)
+
+
+async def test_external_name_service_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    async with cluster(monkeypatch, tmp_path) as (api, answers):
+        api.slices, api.spec = [], {"type": "ExternalName", "externalName": "db.example"}
+        with pytest.raises(NoSuchNameError, match=r'use the address "db\.example:PORT"'):
+            await anext(answers)

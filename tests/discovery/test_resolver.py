@@ -252,7 +252,7 @@ async def test_long_address_list_is_truncated() -> None:
     resolver.watch(["app:80"])
     assert await resolver.wait_first_lookups(5)
     assert len(resolver.resolved["app:80"]) == ADDRESSES_MAX
-    assert resolver.lookup_problem("app:80") == f"not used: {many[-1]}"
+    assert resolver.lookup_problem("app:80") == f"not used: {many[-1]} (over the limit of 1000 addresses)"
     await resolver.close()
 
 

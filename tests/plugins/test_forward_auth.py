@@ -336,3 +336,14 @@ async def test_duplicate_credentials_return_400() -> None:
     outcome = await asked_once(auth_server, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg==")
     assert outcome.got.status == 400
     assert auth_server.asked == []
+
+
+async def test_auth_service_receives_the_client_certificate() -> None:
+    server = AuthServer()
+    async with asking(server.answer) as plugin:
+        await call_async(plugin, client_cert=b"der", client_cert_sans=("URI:spiffe://a/b", "DNS:a"))
+        await call_async(plugin, "GET /\nClient-Cert: :forged:\nX-Client-Cert-SAN: DNS:forged")
+
+    verified, anonymous = (each.headers for each in server.asked)
+    assert (verified["Client-Cert"], verified["X-Client-Cert-SAN"]) == (":ZGVy:", "URI:spiffe://a/b, DNS:a")
+    assert not [name for name in anonymous if "cert" in name.lower()]

@@ -269,3 +269,50 @@ def test_bogus_client_host_does_not_count_against_the_backend() -> None:
             assert read_response(sock)[0].startswith(b"HTTP/1.1 " + status), host
         [backend] = proxy.backends
         assert not backend.failures
+
+
+def rejecting_origin() -> Origin:
+    """Make a backend that requires a client certificate, and closes without a reset."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    BACKEND.configure_cert(context)
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=MATERIAL["other"].decode())
+    context.set_alpn_protocols(["h2", "http/1.1"])
+
+    def reject(connection: Connection, number: int) -> None:
+        with pytest.raises(ssl.SSLError):
+            context.wrap_socket(connection.sock.dup(), server_side=True)
+        while connection.sock.recv(65536):
+            pass
+
+    return Origin(reject)
+
+
+@pytest.mark.parametrize("protocol", ["http/1.1", "h2"])
+@pytest.mark.parametrize(("certificate", "alert"), [("", "certificate_required"), ("client", "unknown_ca")])
+def test_alert_after_the_handshake_is_logged_by_name(
+    protocol: str, certificate: str, alert: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    policy = replace(upstream(certificate=certificate), protocol=protocol)
+    with (
+        rejecting_origin() as origin,
+        Proxy([tls_endpoint(origin)], upstream=policy, material=MATERIAL) as proxy,
+    ):
+        answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
+        assert proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")["tls",] >= 1
+    assert answer.startswith(b"HTTP/1.1 502 ")
+    assert alert.encode() in answer
+    assert caplog.text.count(f"the backend sent the TLS alert {alert}; ") == 1
+
+
+def test_post_is_retried_if_a_backend_rejects_the_client_certificate() -> None:
+    with (
+        rejecting_origin() as bad,
+        tls_origin(response_script(response())) as good,
+        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL) as proxy,
+        proxy.connect() as sock,
+    ):
+        for _ in range(4):
+            sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi")
+            assert read_response(sock)[1] == b"ok"
+        assert bad.connections

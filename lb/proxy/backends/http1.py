@@ -49,6 +49,7 @@ from lb.proxy.sockets.send_progress import (
     send_quickack,
     unacked_bytes,
 )
+from lb.proxy.sockets.tls import TlsAlertError, TlsTransport
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
@@ -177,6 +178,12 @@ class BackendConnection(BackendStream):
         self._exchange = None
         self.deadline = NEVER
         self.pool.on_connection_lost(self)
+        if error is not None and isinstance(error, TlsAlertError):
+            responded = self.was_pooled or self.request_count > 1 or phase is _BODY or bool(self._buffer)
+            failure = self.pool.report_alert(error, responded=responded)
+            if exchange is not None and not stale:
+                exchange.on_backend_failure(failure, str(error))
+                return
         if exchange is None:
             return
         if phase is _BODY and self._body is not None and self._body.until_close and not error:
@@ -189,6 +196,11 @@ class BackendConnection(BackendStream):
             exchange.on_backend_failure(
                 Failure.CLOSED, "the backend closed the connection before the response was complete"
             )
+
+    @property
+    def tls_alert(self) -> TlsAlertError | None:
+        """The TLS alert with which the backend ended the connection, or None."""
+        return self._transport.alert_error if isinstance(self._transport, TlsTransport) else None
 
     def _is_past_close_race(self) -> bool:
         """Whether the request was sent too long ago to have crossed an idle close."""

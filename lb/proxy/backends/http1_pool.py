@@ -57,6 +57,8 @@ class Http1ConnectAttempt(PendingConnect):
             _, connection = task.result()
             if exchange is None:
                 self._pool.release(connection, monotonic())
+            elif (alert := connection.tls_alert) is not None:
+                exchange.on_connect_failed(self._pool.report_alert(alert, responded=False), str(alert))
             elif connection.closed:
                 exchange.on_connect_failed(
                     Failure.CLOSED,

@@ -50,6 +50,7 @@ from lb.proxy.sockets.http2_socket import (
     HttpFields,
 )
 from lb.proxy.sockets.read_after_reset import has_unread_data
+from lb.proxy.sockets.tls import TlsAlertError
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
@@ -162,7 +163,11 @@ class Http2BackendConnection(Http2Socket):
         return False  # The transport closes itself, connection_lost follows.
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._transport is not None:  # Otherwise connecting failed, and the caller reports it.
+        if isinstance(error, TlsAlertError):
+            # No stream is opened before the backend's SETTINGS, so the pool fails waiting requests.
+            self.pool.report_alert(error, responded=self._streams_max >= 0)
+            self._fail_connection(str(error))
+        elif self._transport is not None:  # Otherwise connecting failed, and the caller reports it.
             self._fail_connection(
                 "the backend reset the connection" if error else "the backend closed the connection"
             )

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from lb.balance.retry import Failure
 from lb.model import HTTPS, Upstream
+from lb.net.tls import CLIENT_CERT_ALERTS, alert_hint
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
@@ -186,7 +187,10 @@ class Pool(ABC):
         """Classify a connection error. Log TLS errors and local resource shortages."""
         if isinstance(error, tls.TlsError):
             expected = "the name in the Host header" if self.sni_from_host else self._server_name
-            self._warn(f"{self._address} (expected: {expected})", format_connect_error(error))
+            self._warn(
+                f"{self._address} (expected: {expected})",
+                format_connect_error(error) + alert_hint(error.alert),
+            )
             return Failure.TLS
         if isinstance(error, OSError) and is_local_exhaustion(error, self._host):
             self._warn(
@@ -194,6 +198,19 @@ class Pool(ABC):
             )
             return Failure.LIMITED
         return Failure.REFUSED
+
+    def report_alert(self, error: tls.TlsAlertError, *, responded: bool) -> Failure:
+        """
+        Log a TLS alert that the backend sent after the handshake, and classify it.
+
+        If the backend rejects the client certificate before it has `responded` on the connection,
+        its handshake has failed. It has then processed no request, so any request may be retried.
+        """
+        self._warn(self._address, str(error) + ("" if responded else alert_hint(error.alert)))
+        if responded or error.alert not in CLIENT_CERT_ALERTS:
+            return Failure.RESET
+        self._session = None
+        return Failure.TLS
 
     def _warn(self, target: str, problem: str) -> None:
         # With `sni_from_host`, the text includes names chosen by clients, which could flood the

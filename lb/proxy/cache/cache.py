@@ -287,7 +287,7 @@ def _identity_key(exchange: FilterExchange, request: CacheRequest, head: Request
     Return the request's identity (see `IdentityKey`). Credentials count even if a plugin strips
     them.
     """
-    if request.personal or exchange.client_info.subject or exchange.has_connection_auth:
+    if request.personal or exchange.client_info.certificate is not None or exchange.has_connection_auth:
         return None
     if not exchange.plugin_headers:
         return b""

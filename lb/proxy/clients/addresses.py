@@ -43,13 +43,13 @@ def build_client_info(
     transport: asyncio.Transport, addresses: ProxyAddresses | None, tls: TlsTransport | None
 ) -> ClientInfo:
     """
-    Return the client's address, scheme and certificate subject.
+    Return the client's address, scheme and certificate.
 
     `addresses` holds the addresses from the PROXY header, or is None if there was none.
     """
     address = peer_address(transport) if addresses is None else addresses.source[0]
     if tls is not None:
-        return direct_client(address, b"https", tls.subject)
+        return direct_client(address, b"https", tls.client_certificate)
     # nginx, stunnel and AWS load balancers report only the destination port, not whether TLS was
     # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.
     tls_terminated = addresses is not None and (addresses.tls or addresses.target[1] == HTTPS_PORT)

@@ -19,6 +19,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
+from lb.http.client_info import ClientCertificate
+from lb.net.tls import received_alert
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.read_after_reset import read_remaining
 
@@ -27,6 +29,21 @@ RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in on
 
 class TlsError(OSError):
     """A failed TLS handshake. The message gives the reason in terms meant for an operator."""
+
+    alert = ""  # the name of the peer's alert, if it sent one
+
+
+class TlsAlertError(ConnectionResetError):
+    """
+    The peer sent a fatal alert after the handshake.
+
+    In TLS 1.3, the client finishes its handshake before the server checks the client certificate,
+    so this is also how a client learns that its certificate was rejected (RFC 8446 4.4.2.4).
+    """
+
+    def __init__(self, alert: str) -> None:
+        super().__init__(f"the backend sent the TLS alert {alert}")
+        self.alert = alert
 
 
 class AppProtocol(Protocol):
@@ -88,8 +105,8 @@ class TlsTransport(asyncio.Transport):
         "_preface",
         "_raw",
         "_tls",
+        "client_certificate",
         "deadline",
-        "subject",
     )
 
     def __init__(
@@ -124,7 +141,7 @@ class TlsTransport(asyncio.Transport):
         self._eof_seen = False  # The peer has sent close_notify or FIN.
         self._error: Exception | None = None
         self.deadline = NEVER  # for the handshake
-        self.subject = b""  # subject of the client certificate, if one was requested
+        self.client_certificate: ClientCertificate | None = None  # set if the client presented one
 
     # Called by the event loop.
 
@@ -161,7 +178,8 @@ class TlsTransport(asyncio.Transport):
         self._phase = _CLOSED
         app = self._app
         del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
-        app.connection_lost(error or self._error)
+        # An alert explains the reset that follows it.
+        app.connection_lost(self.alert_error or error or self._error)
 
     def pause_writing(self) -> None:
         if self._phase is _OPEN:
@@ -240,6 +258,11 @@ class TlsTransport(asyncio.Transport):
         self._app = protocol
 
     @property
+    def alert_error(self) -> TlsAlertError | None:
+        """The peer's alert that ended the connection after the handshake, or None."""
+        return self._error if isinstance(self._error, TlsAlertError) else None
+
+    @property
     def app_protocol(self) -> AppProtocol | None:
         """The application protocol, or None before the socket is connected."""
         return None if self._raw is None else self._app
@@ -276,6 +299,11 @@ class TlsTransport(asyncio.Transport):
         """The peer's verified certificate, or an empty mapping if there is none."""
         return self._tls.getpeercert() or {}
 
+    @property
+    def certificate_der(self) -> bytes:
+        """The peer's certificate in DER format, or b"" if there is none."""
+        return self._tls.getpeercert(binary_form=True) or b""
+
     # Internals.
 
     def _advance_handshake(self) -> None:
@@ -293,7 +321,8 @@ class TlsTransport(asyncio.Transport):
         self._phase = _OPEN
         self.deadline = NEVER
         self._observer.on_handshake_done(self)
-        self._app.connection_made(self)
+        if self._phase is _OPEN:  # The observer may have aborted the connection.
+            self._app.connection_made(self)
 
     def _fail_handshake(self, error: Exception | None) -> None:
         """Report a handshake failure, if the handshake was still in progress."""
@@ -345,7 +374,8 @@ class TlsTransport(asyncio.Transport):
     def _close_on_error(self, error: ssl.SSLError) -> None:
         """Close after a fatal TLS error, because no later data can be trusted."""
         self._flush()
-        self._error = ConnectionResetError(format_tls_error(error))
+        alert = received_alert(error)
+        self._error = TlsAlertError(alert) if alert else ConnectionResetError(format_tls_error(error))
         self._phase = _CLOSED
         self._raw.close()
 
@@ -369,7 +399,9 @@ class _HandshakeWaiter:
 
     def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         if not self._future.done():
-            self._future.set_exception(TlsError(format_tls_error(error)))
+            failure = TlsError(format_tls_error(error))
+            failure.alert = received_alert(error)
+            self._future.set_exception(failure)
         return b""
 
 
@@ -424,6 +456,8 @@ def format_tls_error(error: Exception | None) -> str:
             return f"certificate verification failed: {error.verify_message.rstrip('.')}"
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER"):
             return "the peer does not use TLS; you may need http:// instead of https://"
+        case ssl.SSLError() if alert := received_alert(error):
+            return f"the peer sent the TLS alert {alert}"
         case ssl.SSLError():
             return f"TLS: {(error.reason or str(error)).replace('_', ' ').lower()}"
         case _:

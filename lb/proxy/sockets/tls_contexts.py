@@ -15,13 +15,15 @@ from __future__ import annotations
 import logging
 import ssl
 import sys
-from collections.abc import Iterable, Mapping
-from time import monotonic
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from time import monotonic, time  # noqa: TID251  # certificate validity is in wall-clock time
 from typing import Any, Final
 
+from lb.http.client_info import ClientCertificate
 from lb.http.local_reply import Reply
 from lb.model import CertificateRef, Listener, ListenerTls
-from lb.net.tls import ALPN, HTTP2, format_subject_dn, load_cert_and_key, new_context
+from lb.net.tls import ALPN, HTTP2, format_sans, format_subject_dn, load_cert_and_key, new_context
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
@@ -49,6 +51,7 @@ class ServerTls:
         self._policy: ListenerTls | None = None
         self._protocols: list[str] = []
         self._base: ssl.SSLContext
+        self._new_base: Callable[[], ssl.SSLContext]
         self._default: ssl.SSLContext
         self._by_name: dict[str, ssl.SSLContext] = {}
         self._names: dict[ssl.SSLContext, set[str]] = {}  # the names that each context covers
@@ -68,14 +71,13 @@ class ServerTls:
             return
         groups = _group_certificates(policy.certificates)
         contexts = [_server_context(policy, group, pem_data, protocols) for group in groups]
+        self._new_base = partial(_server_context, policy, groups[0], pem_data, protocols)
         if (
             previous is None
             or not previous.certificates
             or _base_context_settings(previous) != _base_context_settings(policy)
         ):
-            base = _server_context(policy, groups[0], pem_data, protocols)
-            base.sni_callback = self._select_certificate
-            self._base = base
+            self._replace_base()
         self._requests_client_cert = policy.client_auth != "none"
         self._default = contexts[0]
         self._by_name, self._names = {}, {}
@@ -84,6 +86,12 @@ class ServerTls:
             for name in self._names[context]:
                 self._by_name.setdefault(name, context)
         self._policy = policy
+
+    def _replace_base(self) -> None:
+        """Create a new base context, which invalidates all sessions."""
+        base = self._new_base()
+        base.sni_callback = self._select_certificate
+        self._base = base
 
     def wrap(self, client: AppProtocol) -> TlsTransport:
         """Return the TLS protocol for a client's socket, with `client` as its application."""
@@ -95,12 +103,36 @@ class ServerTls:
     # Called by transports.
 
     def on_handshake_done(self, transport: TlsTransport) -> None:
-        """Count the handshake, and record the subject of the client certificate."""
+        """Count the handshake, and record the client certificate."""
         self._worker.deadlines.unwatch(transport)
-        if self._requests_client_cert:
-            transport.subject = format_subject_dn(transport.certificate.get("subject", ()))
+        if self._requests_client_cert and (problem := self._record_client_certificate(transport)):
+            self._worker.view[self._counts["failed", ""]] += 1
+            self._log_refusal(transport, problem, problem)
+            transport.abort()
+            return
         result = "resumed" if transport.resumed else "ok"
         self._worker.view[self._counts[result, transport.version]] += 1
+
+    def _record_client_certificate(self, transport: TlsTransport) -> str:
+        """Record the client's certificate, if any. Return why it must be rejected, or ""."""
+        try:
+            fields = transport.certificate
+        except ValueError:
+            return "a name in the client certificate is not valid text"
+        if not fields:
+            return ""
+        # OpenSSL does not verify the certificate again when it resumes a session, and it issues a new
+        # ticket each time, so a client could otherwise use an expired certificate indefinitely.
+        if transport.resumed and ssl.cert_time_to_seconds(fields["notAfter"]) < time():
+            self._replace_base()  # Force a full handshake, in which the client can present a new one.
+            return "the client certificate of the resumed TLS session has expired"
+        transport.client_certificate = ClientCertificate(
+            transport.certificate_der,
+            format_subject_dn(fields.get("subject", ())),
+            format_sans(fields.get("subjectAltName", ())),
+            pass_der=self._policy is not None and self._policy.pass_client_cert,
+        )
+        return ""
 
     def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         """Count the failure. If the client sent plain HTTP, return a 400 response for it."""
@@ -127,7 +159,10 @@ class ServerTls:
             reason = 'the client sent no certificate, but client_auth is "require"'
         else:
             return
-        if self._log_throttle.allow(monotonic(), error.reason):
+        self._log_refusal(transport, error.reason, reason)
+
+    def _log_refusal(self, transport: TlsTransport, kind: str, reason: str) -> None:
+        if self._log_throttle.allow(monotonic(), kind):
             log.warning(
                 "listener %s: refused a connection from %s: %s",
                 *(self._listener, peer_address(transport), reason),
