@@ -46,7 +46,7 @@ demo: run ## Same as `make run`
 demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 	@exec $(BIN)/lb demo --cluster
 
-test: $(VENV)/.installed-dev test-packages ## Run all tests
+test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
@@ -126,7 +126,7 @@ promises: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
 	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
-	$(LOCK) --group bench --group site --output-file $(REQUIREMENTS)/tools.txt
+	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
 
 newest: ## Run all tests with the latest dependency versions, in a separate environment
 	rm -rf out/newest && mkdir -p out/newest
@@ -177,7 +177,7 @@ $(VENV)/.installed-dev: $(VENV)/.installed $(REQUIREMENTS)/dev.txt
 
 # Tools have their own environment, so that their dependencies cannot affect Accord or its tests.
 $(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
-	@echo "Installing locust and the documentation site generator (once)" >&2
+	@echo "Installing locust and the generators for the documentation site and the API client (once)" >&2
 	@$(PYTHON) -m venv --clear $(TOOLS)
 	@$(TOOLS)/bin/pip install --quiet --requirement $(REQUIREMENTS)/tools.txt
 	@touch $@

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from e2e.harness import UnixConnection
+from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.member_views import config_hash
 from lb.admin.middleware import wall_time
@@ -237,7 +238,7 @@ class Rollouts:
         await self._do(EndRollout(rollout=id_, how=how, by=by, at=1.0, idempotency_key=key))
         return self._rollout(id_)
 
-    async def member_states(self, seconds: float = 0.0) -> dict[str, dict[str, Any]]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         active = self._store.registry.active_rollout
         return {name: {"rollout": active.id if active else 0, "problem": ""} for name in "ab"}
 
@@ -327,7 +328,7 @@ class FakeInstance:
             own_file_differs=self.own_file_differs,
         )
 
-    def changes(self, since: float, rows: int, kind: str = "") -> list[dict[str, Any]]:
+    def changes(self, since: float, rows: int, kind: str = "") -> list[Any]:
         told = [each for each in self.told if kind in ("", each["kind"])]
         return [each for each in told if each["at"] >= since][-rows:]
 
@@ -378,14 +379,14 @@ class FakeInstance:
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         return self.routed_revision() >= revision
 
-    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Mapping[str, Any]:
+    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Any:
         loaded = load(str(self.path), {})
         changes = diff(self.config, loaded.config)
         if not dry_run:
             self.config = loaded.config
         return {"generation": 2, **changes.to_dict(), "refused": [], "stale": []}
 
-    async def sync(self, by: Actor, *, dry_run: bool) -> Mapping[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool) -> Any:
         return {"changed": [], "refused": [], "dry_run": dry_run}
 
     async def stop(self, drain: float | None) -> None:

@@ -19,8 +19,9 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.connections import AdminConnection
-from lb.admin.middleware import is_proxied, is_unix_socket, only_fields, read_json_body, respond
+from lb.admin.middleware import JsonResponse, is_proxied, is_unix_socket, only_fields, read_json_body, respond
 from lb.admin.operations import Operation, Permission, required_permission, role_allows
 from lb.admin.problems import ApiProblem
 from lb.admin.registration import role_error, validate_target
@@ -94,8 +95,8 @@ class AccessControl:
 
     # Dashboard sessions
 
-    @Operation("POST", "/v1/session", Permission.NOTHING, "Session", body="Token", body_required=False)
-    async def open_session(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/session", Permission.NOTHING, body="Token", body_required=False)
+    async def open_session(self, request: web.Request) -> JsonResponse[api.Session]:
         """Exchange a token for a dashboard session cookie and session key."""
         # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
         body = only_fields(await read_json_body(request, TOKEN_BYTES_MAX, "a token"), "token")
@@ -107,23 +108,23 @@ class AccessControl:
             raise ApiProblem("unauthorized", "the request contains no token", 'send {"token": "..."}')
         token = self._verify_token(request, presented)
         cookie = self._sessions.open(token)
-        who = {"name": token.name, "role": token.role, "ttl": int(SESSION_TTL_S)}
-        response = respond({**who, "key": self._sessions.derive_key(cookie)})
+        who: api.Session = {"name": token.name, "role": token.role, "ttl": int(SESSION_TTL_S)}
+        response = respond(who | {"key": self._sessions.derive_key(cookie)})
         set_cookie(request, response, cookie)
         return response
 
-    @Operation("GET", "/v1/session", Permission.ANY, "Session")
-    async def show_session(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/session", Permission.ANY)
+    async def show_session(self, request: web.Request) -> JsonResponse[api.Session]:
         """Get the caller's token name and role."""
         caller = request[CALLER]
         return respond({"name": caller.token, "role": caller.role, "ttl": None})
 
     @Operation("DELETE", "/v1/session", Permission.ANY)
-    async def close_session(self, request: web.Request) -> web.Response:
+    async def close_session(self, request: web.Request) -> JsonResponse[api.ClosedSession]:
         """End the dashboard session."""
         await read_json_body(request)
         self._sessions.close(get_cookie(request))
-        response = respond({"closed": True})
+        response: JsonResponse[api.ClosedSession] = respond({"closed": True})
         delete_cookie(request, response)
         return response
 

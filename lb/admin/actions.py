@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from operator import itemgetter
-from typing import Final
+from typing import Final, cast
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.access import caller_name
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain import (
@@ -22,7 +23,7 @@ from lb.admin.explain import (
     to_plugin_request,
 )
 from lb.admin.explain_static import add_file_lookup
-from lb.admin.middleware import only_fields, parse_seconds, query_flag, read_json_body, respond
+from lb.admin.middleware import JsonResponse, only_fields, parse_seconds, query_flag, read_json_body, respond
 from lb.admin.operations import BACKEND, Operation, Permission
 from lb.admin.plugin_dry_run import dry_run_plugins
 from lb.admin.problems import ApiProblem
@@ -44,8 +45,8 @@ class ActionHandlers:
         self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
         self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
 
-    @Operation("POST", "/v1/config/reload", Permission.ADMIN, "Reload", params="dry_run undo force note")
-    async def reload(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/config/reload", Permission.ADMIN, params="dry_run undo force note")
+    async def reload(self, request: web.Request) -> JsonResponse[api.Reload]:
         """Reload the config file."""
         await read_json_body(request)
         by = request_actor(request, self._instance)
@@ -55,18 +56,18 @@ class ActionHandlers:
             force=query_flag(request, "force"),
             undo=query_flag(request, "undo"),
         )
-        return respond(dict(reply))
+        return respond(reply)
 
-    @Operation("POST", "/v1/config/sync", Permission.ADMIN, "Reload", params="dry_run note")
-    async def sync(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/config/sync", Permission.ADMIN, params="dry_run note")
+    async def sync(self, request: web.Request) -> JsonResponse[api.Reload]:
         """Reset the registry's last-applied config to this instance's config file."""
         await read_json_body(request)
         by = request_actor(request, self._instance)
         reply = await self._instance.sync(by, dry_run=query_flag(request, "dry_run"))
-        return respond(dict(reply))
+        return respond(reply)
 
     @Operation("POST", "/v1/explain", Permission.READ, body="ExplainRequest")
-    async def explain(self, request: web.Request) -> web.Response:
+    async def explain(self, request: web.Request) -> JsonResponse[api.Explanation]:
         """Explain how a request would be routed, without sending it."""
         query = parse_explain_request(await read_json_body(request))
         decoded = await self._latest_snapshot()
@@ -90,10 +91,10 @@ class ActionHandlers:
             about = {"route": result["route"], "host": result["host"], "target": target}
             entries = await self._instance.query_workers("kept", **about)
             result["cache"] = sorted(entries, key=itemgetter("worker"))
-        return respond(result)
+        return respond(cast("api.Explanation", result))
 
     @Operation("POST", BACKEND + "/force", Permission.WRITE, body="Force", params="note")
-    async def force(self, request: web.Request) -> web.Response:
+    async def force(self, request: web.Request) -> JsonResponse[api.ForceResult]:
         """Force a backend up or down on this instance only; works without a quorum."""
         upstream = require_upstream(self._instance, request.match_info["upstream"])
         key = require_backend_key(
@@ -107,17 +108,16 @@ class ActionHandlers:
         by = request_actor(request, self._instance)
         who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
         self._instance.force(upstream, key, to, who)
-        result = {"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name}
-        return respond(result)
+        return respond({"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name})
 
     @Operation("POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202")
-    async def stop(self, request: web.Request) -> web.Response:
+    async def stop(self, request: web.Request) -> JsonResponse[api.Stopping]:
         """Shut down this instance gracefully."""
         drain = parse_seconds(only_fields(await read_json_body(request), "drain").get("drain"), "drain")
         status, node = self._instance.status(), self._instance.config.node
         self._log_audit("shutdown", request)
         await self._instance.stop(drain)
-        result = {
+        result: api.Stopping = {
             "stopping": True,
             "pid": status.pid,
             "grace_s": node.shutdown_delay,
@@ -126,7 +126,7 @@ class ActionHandlers:
         return respond(result, 202)
 
     @Operation("POST", "/v1/upgrade", Permission.ADMIN, statuses="202")
-    async def upgrade(self, request: web.Request) -> web.Response:
+    async def upgrade(self, request: web.Request) -> JsonResponse[api.Upgrading]:
         """
         Upgrade this instance to the installed version without downtime.
 

@@ -11,8 +11,9 @@ import os
 from collections.abc import Iterator, Mapping
 from functools import partial
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.recent_stats import RecentStats
 from lb.admin.traffic import COLUMNS, STATUS_CLASSES, TrafficHistory
@@ -74,8 +75,8 @@ class AlarmMonitor:
         """Return the alarms that are currently active."""
         return [*self._traffic_alarms(reading), *self._instance_alarms(reading), *_cluster_alarms(cluster)]
 
-    def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[dict[str, Any]]:
-        return [each._asdict() for each in self.active(cluster, reading)]
+    def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
+        return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
         problems = self._recent.problem_summary(reading)

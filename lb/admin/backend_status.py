@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.balance.outlier import Ejection
 from lb.health.ejections import CAUSES
@@ -36,13 +37,13 @@ class BackendStatus(NamedTuple):
     reason: str
     health: str
     ejected: bool
-    last_check: Mapping[str, Any] | None
+    last_check: api.CheckResult | None
     passed: int
     failed: int
     since: float | None
     down_s: float
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> api.HealthRow:
         """Return the status fields for the dashboard."""
         last = self.last_check
         return {
@@ -88,7 +89,7 @@ def backend_status(
     elif forced == UP:
         problem = problem or "forced up on this instance only"
     elif health == Health.UNHEALTHY:
-        reason = str((last or {}).get("reason") or "its health checks are failing")
+        reason = (last and last["reason"]) or "its health checks are failing"
         unusable = _join_reasons(reason, instance.dns_problem(address))
     elif ejected:
         [cause, *_] = [ejections[each].cause for each in endpoints]
@@ -115,7 +116,7 @@ def _join_reasons(reason: str, dns_problem: str | None) -> str:
     return "; ".join(filter(None, (reason, dns_problem)))
 
 
-def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list[dict[str, Any]]:
+def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list[api.Endpoint]:
     """Return the health and ejection status of each endpoint of a backend."""
     resolved = instance.resolved()  # Read once, because it can change between calls.
     endpoints = _endpoint_checks(instance, upstream, address, resolved)
@@ -125,7 +126,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
         {
             "address": address,
             "health": check.health.value,
-            "last_check": None if check.last_check is None else dict(check.last_check),
+            "last_check": cast("api.CheckResult | None", check.last_check),
             "ejected": endpoint in ejections,
             "ejection": _ejection_dict(ejections.get(endpoint)),
         }
@@ -160,13 +161,13 @@ def _best_health(checked: bool, endpoints: Mapping[str, CheckStatus]) -> str:
     return next(best, Health.CHECKING).value  # An unresolved name has no endpoints.
 
 
-def _last_check(endpoints: Mapping[str, CheckStatus]) -> dict[str, Any] | None:
+def _last_check(endpoints: Mapping[str, CheckStatus]) -> api.CheckResult | None:
     """Return the most recent health check result among the endpoints."""
     checks = [check.last_check for check in endpoints.values() if check.last_check is not None]
-    return dict(max(checks, key=lambda check: float(check["at"]))) if checks else None
+    return cast("api.CheckResult | None", max(checks, key=lambda check: float(check["at"]), default=None))
 
 
-def _ejection_dict(ejection: Ejection | None) -> dict[str, Any] | None:
+def _ejection_dict(ejection: Ejection | None) -> api.Ejection | None:
     if ejection is None:
         return None
     left = max(0.0, ejection.until - monotonic())

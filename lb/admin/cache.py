@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
+    JsonResponse,
     is_admin_host,
     only_fields,
     parse_value,
@@ -39,14 +41,9 @@ class CacheHandlers:
         self._writes = writes
 
     @Operation(
-        "POST",
-        "/v1/cache/purges",
-        Permission.WRITE,
-        "WriteResult",
-        body="Purge",
-        params="local note wait key",
+        "POST", "/v1/cache/purges", Permission.WRITE, body="Purge", params="local note wait Idempotency-Key"
     )
-    async def purge(self, request: web.Request) -> web.Response:
+    async def purge(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Purge the cached responses that match all of the given conditions."""
         body = only_fields(await read_json_body(request), *PURGE_FIELDS)
         command = PurgeCache(
@@ -60,8 +57,8 @@ class CacheHandlers:
             return await self._purge_locally(command)
         return await self._writes.write(request, command)
 
-    @Operation(PURGE, "/{page}", Permission.WRITE, "WriteResult")
-    async def purge_url(self, request: web.Request) -> web.Response:
+    @Operation(PURGE, "/{page}", Permission.WRITE)
+    async def purge_url(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Purge the cached response for this URL; a trailing `.*` purges by path prefix."""
         path = request.rel_url.raw_path
         host = request.headers.get("Host", "")
@@ -74,7 +71,7 @@ class CacheHandlers:
         )
         return await self._writes.write(bare, command)
 
-    async def _purge_locally(self, command: PurgeCache) -> web.Response:
+    async def _purge_locally(self, command: PurgeCache) -> JsonResponse[api.WriteResult]:
         """Purge only this instance's workers. A worker that starts later has an empty cache."""
         instance, revision = self._instance, self._instance.store.registry.revision
         if refusal := check_purge(command):

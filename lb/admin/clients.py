@@ -11,9 +11,10 @@ from typing import Final
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.member_views import query_members
-from lb.admin.middleware import parse_seconds, respond, wall_time
+from lb.admin.middleware import JsonResponse, parse_seconds, respond, wall_time
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
@@ -33,23 +34,23 @@ class ClientHandlers:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/clients", Permission.READ, "Clients")
-    async def list(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/clients", Permission.READ)
+    async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
         """List the busiest clients across all instances, and the blocked clients."""
         responses = await query_members(self._instance, "clients", {}, PEER_TIMEOUT_S)
-        rows: dict[str, JsonDict] = {}
+        rows: dict[str, api.Client] = {}
         for response in (await self.on_peer_query(None, {}), *responses.values()):
             for each in response.get("clients", ()):
                 row = rows.setdefault(each["client"], _empty_row(each["client"]))
                 row["requests_per_s"] += each["requests_per_s"]
                 row["failures_per_s"] += each["failures_per_s"]
                 row["connections"] += each["connections"]
-        shown: dict[str, JsonDict] = {}
+        shown: dict[str, api.Client] = {}
         for what in ("requests_per_s", "connections"):
             top = nlargest(ROWS_MAX, rows.values(), key=itemgetter(what))
             shown |= {row["client"]: row for row in top}
         now = wall_time()
-        blocks = {
+        blocks: dict[str, api.ClientBlock] = {
             client: {"until": block.until, "changed": to_full_dict(block.changed)}
             for client, block in self._instance.store.registry.blocks.items()
             if block.until > now
@@ -74,10 +75,8 @@ class BlockHandlers:
     def __init__(self, writes: WriteHandlers) -> None:
         self._writes = writes
 
-    @Operation(
-        "PUT", "/v1/clients/{client}/block", Permission.WRITE, "WriteResult", params="for note wait key"
-    )
-    async def put(self, request: web.Request) -> web.Response:
+    @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait Idempotency-Key")
+    async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Block a client temporarily: all instances return 403 for its requests."""
         duration = parse_seconds(request.query.get("for"), "for")
         if duration == 0:
@@ -88,14 +87,12 @@ class BlockHandlers:
             )
         return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
 
-    @Operation(
-        "DELETE", "/v1/clients/{client}/block", Permission.WRITE, "WriteResult", params="note wait key"
-    )
-    async def delete(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", "/v1/clients/{client}/block", Permission.WRITE, params="note wait Idempotency-Key")
+    async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Unblock a client."""
         return await self._propose_block(request, 0.0)
 
-    async def _propose_block(self, request: web.Request, duration: float) -> web.Response:
+    async def _propose_block(self, request: web.Request, duration: float) -> JsonResponse[api.WriteResult]:
         client = parse_client(request.match_info["client"])
         command = BlockClient(client=client, lasts=duration, **self._writes.command_fields(request))
         return await self._writes.write(request, command)
@@ -133,5 +130,5 @@ def _format_network(network: IPv4Network | IPv6Network) -> str:
     return str(network).removesuffix("/32") if network.version == 4 else str(network)
 
 
-def _empty_row(client: str) -> JsonDict:
+def _empty_row(client: str) -> api.Client:
     return {"client": client, "requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0, "blocked": None}

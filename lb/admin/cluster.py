@@ -9,17 +9,26 @@ from __future__ import annotations
 import asyncio
 import tomllib
 from collections.abc import Awaitable
-from dataclasses import asdict
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.access import is_anonymous, token_required_error
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.middleware import is_unix_socket, only_fields, parse_value, query_flag, read_json_body, respond
+from lb.admin.middleware import (
+    JsonResponse,
+    is_unix_socket,
+    only_fields,
+    parse_value,
+    query_flag,
+    read_json_body,
+    respond,
+)
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
+from lb.admin.reads import cluster_summary_dict
 from lb.admin.writes import WriteHandlers, request_actor
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
@@ -46,21 +55,21 @@ class ClusterHandlers:
         self._instance = instance
         self._writes = writes
 
-    @Operation("GET", "/v1/cluster", Permission.READ, "Cluster")
-    async def get(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/cluster", Permission.READ)
+    async def get(self, request: web.Request) -> JsonResponse[api.Cluster]:
         """Get the cluster's status as seen by this instance."""
         return respond({"name": self._instance.name, **cluster_status_dict(self._instance.cluster.status())})
 
     @Operation("PUT", "/v1/cluster/members/{name}", Permission.ADMIN, body="Address", params="note")
-    async def put_member(self, request: web.Request) -> web.Response:
+    async def put_member(self, request: web.Request) -> JsonResponse[api.AddedMember]:
         """Add a member to the cluster; it joins as a learner."""
         name = _parse_member_name(request.match_info["name"])
         body = only_fields(await read_json_body(request), "address")
         address = parse_value(MemberAddress(), body.get("address"), "address")
         return await self._run_action(self._instance.cluster.add_member(name, address, self._actor(request)))
 
-    @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
-    async def delete_member(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force:member note")
+    async def delete_member(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Remove a member from the cluster permanently."""
         name = _parse_member_name(request.match_info["name"])
         force = query_flag(request, "force")
@@ -72,12 +81,11 @@ class ClusterHandlers:
         "POST",
         "/v1/cluster/transfer-leader",
         Permission.ADMIN,
-        "Leader",
         body="TransferRequest",
         body_required=False,
         params="note",
     )
-    async def transfer_leader(self, request: web.Request) -> web.Response:
+    async def transfer_leader(self, request: web.Request) -> JsonResponse[api.Leader]:
         """Transfer leadership to the given member, or to the most up-to-date one."""
         to = only_fields(await read_json_body(request), "to").get("to")
         if to is not None and not isinstance(to, str):
@@ -88,13 +96,13 @@ class ClusterHandlers:
         )
 
     @Operation("POST", "/v1/cluster/bootstrap", Permission.ADMIN, params="note")
-    async def bootstrap(self, request: web.Request) -> web.Response:
+    async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:
         """Bootstrap the cluster now, without waiting for every listed member."""
         only_fields(await read_json_body(request))
         return await self._run_action(self._instance.cluster.bootstrap(self._actor(request)))
 
     @Operation("POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note")
-    async def recover(self, request: web.Request) -> web.Response:
+    async def recover(self, request: web.Request) -> JsonResponse[api.NewCluster]:
         """Recover from a lost quorum as a new one-member cluster; local callers only."""
         if not is_local(request):
             raise ApiProblem(
@@ -113,13 +121,13 @@ class ClusterHandlers:
         return await self._run_action(self._instance.cluster.recover(names, self._actor(request)))
 
     @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
-    async def bump_revision(self, request: web.Request) -> web.Response:
+    async def bump_revision(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Bump the revision after machines were restored from snapshots."""
         only_fields(await read_json_body(request))
         return await self._run_action(self._instance.cluster.bump_revision(self._actor(request)))
 
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
-    async def migrate_store(self, request: web.Request) -> web.Response:
+    async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
         """Migrate the registry to another store; see docs/how-to/external-stores.md."""
         body = only_fields(await read_json_body(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")
@@ -137,13 +145,13 @@ class ClusterHandlers:
             raise token_required_error("a migration sends the secrets in rolled-out configs to that store")
         return await self._run_action(self._instance.cluster.migrate(to, self._actor(request), password))
 
-    @Operation("GET", "/v1/cluster/ok-to-stop", Permission.READ, "OkToStop")
-    async def ok_to_stop(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/cluster/ok-to-stop", Permission.READ)
+    async def ok_to_stop(self, request: web.Request) -> JsonResponse[api.OkToStop]:
         """Check whether the cluster would still have a quorum without this instance."""
         return respond(check_ok_to_stop(self._instance.cluster.status(), self._instance.name))
 
     @Operation("GET", "/v1/cluster/backup", Permission.ADMIN)
-    async def backup(self, request: web.Request) -> web.Response:
+    async def backup(self, request: web.Request) -> JsonResponse[api.Backup]:
         """Download a backup of the registry."""
         anonymous = is_anonymous(request)
         if anonymous and self._instance.cluster.status().state not in HALTED:
@@ -156,12 +164,12 @@ class ClusterHandlers:
             if "rollouts" in content:
                 content["rollouts"] = []  # A registry without rollouts has no such key.
         named = f'attachment; filename="registry-{content["revision"]}.json"'
-        return respond(content, Content_Disposition=named)
+        return respond(cast("api.Backup", content), Content_Disposition=named)
 
     @Operation(
-        "POST", "/v1/cluster/restore", Permission.ADMIN, "WriteResult", body="Object", params="note wait key"
+        "POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait Idempotency-Key"
     )
-    async def restore(self, request: web.Request) -> web.Response:
+    async def restore(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, and bump the revision."""
         content = await read_json_body(request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S)
         try:
@@ -177,7 +185,7 @@ class ClusterHandlers:
                 await run_in_thread(partial(check_anonymous_rollout, rollout.config))
         return await self._writes.restore(request, content)
 
-    async def _run_action(self, work: Awaitable[JsonDict]) -> web.Response:
+    async def _run_action(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
         try:
             async with asyncio.timeout(ACTION_TIMEOUT_S):
                 return respond(await work)
@@ -204,30 +212,21 @@ def check_anonymous_rollout(text: str) -> None:
         raise token_required_error(f"this rollout could disclose the daemon's secrets ({setting})")
 
 
-def cluster_status_dict(status: ClusterStatus) -> JsonDict:
+def cluster_status_dict(status: ClusterStatus) -> api.ClusterDetails:
     """Return the cluster status in the admin API's JSON format."""
     return {
-        "id": status.id,
-        "role": status.role,
-        "leader": status.leader,
-        "term": status.term,
-        "revision": status.revision,
+        **cluster_summary_dict(status),
         "commit": status.commit,
         "applied": status.applied,
-        "quorum": status.quorum,
         "failure_tolerance": status.failure_tolerance,
-        "state": public_name(status.state),
-        "detail": status.detail,
-        "age_s": round(status.age_s, 3),
-        "waiting_for": list(status.waiting_for),
         "store": status.store,
         "downgrade_window_s": round(status.rollback_window_s),
-        "members": [asdict(each) for each in status.members],
+        "members": status.members,
         "non_members": dict(status.non_members),
     }
 
 
-def check_ok_to_stop(status: ClusterStatus, own: str) -> JsonDict:
+def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
     """Report whether the live voters would still form a quorum without the member `own`."""
     voters = [each for each in status.members if each.role == "voter"]
     needed = len(voters) // 2 + 1

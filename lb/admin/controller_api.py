@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
+from lb.admin import api_types as api
 from lb.balance.outlier import Ejected
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.proposals import RegistryStore
@@ -54,8 +55,7 @@ class InstanceStatus:
         reloads: Reload counts by result (`ok`, `failed`).
         config_hash: A hash of the config sections that should match on all members.
         stopping: True from the first stop signal onwards.
-        certificates: `{"used_by", "cert", "names", "starts", "expires", ...}` per certificate.
-        upgrade: `{"state", "error", "at"}` for an upgrade that failed or is in progress.
+        upgrade: An upgrade that failed or is in progress.
         own_file_differs: While a rollout is active, whether the local config file differs from it.
     """
 
@@ -72,8 +72,8 @@ class InstanceStatus:
     workers: Sequence[WorkerStatus]
     config_hash: str
     stopping: bool = False
-    certificates: Sequence[Mapping[str, Any]] = ()
-    upgrade: Mapping[str, Any] | None = None
+    certificates: Sequence[api.Certificate] = ()
+    upgrade: api.UpgradeStatus | None = None
     own_file_differs: bool | None = None
 
 
@@ -90,7 +90,7 @@ class RolloutApi(Protocol):
         """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
         ...
 
-    async def member_states(self, seconds: float = 0.0) -> dict[str, JsonDict]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         """
         Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
         """
@@ -142,7 +142,7 @@ class ControllerApi(Protocol):
 
     def status(self) -> InstanceStatus: ...
 
-    def changes(self, since: float, rows: int, kind: str = "") -> list[JsonDict]:
+    def changes(self, since: float, rows: int, kind: str = "") -> list[api.Change]:
         """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
         ...
 
@@ -204,7 +204,7 @@ class ControllerApi(Protocol):
         """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
         ...
 
-    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Mapping[str, Any]:
+    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> api.Reload:
         """
         Reload the config and return the JSON data for the API response.
 
@@ -216,7 +216,7 @@ class ControllerApi(Protocol):
         """
         ...
 
-    async def sync(self, by: Actor, *, dry_run: bool) -> Mapping[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool) -> api.Reload:
         """Reset the registry's last-applied config to this instance's file (`lb config sync`)."""
         ...
 

@@ -50,12 +50,12 @@ class Dashboard:
     def __init__(self) -> None:
         self._assets = load_assets()
 
-    @Operation("GET", "/", Permission.NOTHING, "", media="text/html")
+    @Operation("GET", "/", Permission.NOTHING, media="text/html")
     async def get(self, request: web.Request) -> web.Response:
         """Get the dashboard page."""
         return await self.get_file(request)
 
-    @Operation("GET", FILES, Permission.NOTHING, "", media="text/html")
+    @Operation("GET", FILES, Permission.NOTHING, media="text/html")
     async def get_file(self, request: web.Request) -> web.Response:
         """Get a static file of the dashboard."""
         asset = self._assets.get(request.match_info.get("file", "index.html"))

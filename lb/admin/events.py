@@ -21,11 +21,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import orjson
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import SECURITY_HEADERS, wall_time
 from lb.admin.operations import EVENTS, Operation, Permission
@@ -237,8 +238,8 @@ class EventHandlers:
             for watcher in self.watchers:
                 watcher.notify()
 
-    @Operation("GET", "/v1/events", Permission.READ, "Event", media=EVENTS, params="from last_event")
-    async def get(self, request: web.Request) -> web.StreamResponse:
+    @Operation("GET", "/v1/events", Permission.READ, media=EVENTS, params="from Last-Event-ID")
+    async def get(self, request: web.Request) -> Annotated[web.StreamResponse, api.Event]:
         """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
         if len(self.watchers) >= WATCHERS_MAX:
             raise ApiProblem(
@@ -405,12 +406,12 @@ def encode_revision(applied: AppliedEntry) -> bytes:
     return b"id: %d\ndata: %s\n\n" % (applied.registry.revision, payload)
 
 
-def event_dict(applied: AppliedEntry) -> dict[str, Any]:
+def event_dict(applied: AppliedEntry) -> api.Event:
     """Describe an applied entry as JSON data. `by` is None if the author is unknown."""
     registry, command = applied.registry, applied.command
-    data: dict[str, Any] = {"revision": registry.revision}
     if command is None:
-        return data | {
+        return {
+            "revision": registry.revision,
             "at": applied.at or wall_time(),
             "by": None if applied.by is None else to_full_dict(applied.by),
             "kind": f"member-{applied.member_change}",
@@ -419,7 +420,8 @@ def event_dict(applied: AppliedEntry) -> dict[str, Any]:
             "changes": [],
         }
     changes = applied.reply.changes if applied.reply is not None else ()
-    data |= {
+    data: api.Event = {
+        "revision": registry.revision,
         "at": command.at,
         "by": to_full_dict(command.by),
         "kind": command.kind,
@@ -434,8 +436,8 @@ def event_dict(applied: AppliedEntry) -> dict[str, Any]:
         until = command.at + command.lasts if command.lasts else None
         data |= {"client": command.client, "until": until}
     if isinstance(command, PurgeCache):
-        scope = {"tag": list(command.tags), "host": command.host, "path": command.path}
-        data["purged"] = {**scope, "route": command.route}
+        tags = list(command.tags)
+        data["purged"] = {"tag": tags, "host": command.host, "path": command.path, "route": command.route}
     if isinstance(command, MoveMember) and (member := registry.members.get(command.member)):
         data["member"] = member.name
     if rollout := affected_rollout(command, registry):
@@ -443,16 +445,16 @@ def event_dict(applied: AppliedEntry) -> dict[str, Any]:
     return data
 
 
-def _lock_dict(name: str, lock: Lock | None) -> dict[str, Any]:
+def _lock_dict(name: str, lock: Lock | None) -> api.LockChange:
     if lock is None:
         return {"name": name, "owner": None, "token": None}
     return {"name": name, "owner": lock.holder.owner, "token": lock.token}
 
 
-def _change_dict(registry: Registry, command: Command, change: BackendChange) -> dict[str, Any]:
+def _change_dict(registry: Registry, command: Command, change: BackendChange) -> api.BackendChange:
     """Describe a backend change, including the new state so that clients need not fetch it."""
     name = change.upstream or command.upstream
-    data: dict[str, Any] = {"upstream": name, "key": change.key, "what": change.what}
+    data: api.BackendChange = {"upstream": name, "key": change.key, "what": change.what}
     upstream = registry.upstreams.get(name)
     entry = None if upstream is None else upstream.backends.get(change.key)
     if change.what == "changed":

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
+from lb.admin import api_types as api
 from lb.admin.middleware import wall_time
 from lb.admin.problems import ApiProblem
 from lb.balance.health import eligible_endpoints
@@ -256,7 +257,7 @@ def _eligibility_reason(
     return "yes: ejected, but no other backend is available" if ejected else "yes"
 
 
-def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> dict[str, Any]:
+def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> api.Candidate:
     return {
         "backend": endpoint.key,
         "address": endpoint.address,

@@ -18,9 +18,11 @@ from uuid import uuid4
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.connections import AdminConnection
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
+    JsonResponse,
     idempotency_key,
     only_fields,
     parse_seconds,
@@ -48,7 +50,6 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.locks import is_reserved_lock
-from lb.support.json_types import JsonDict
 
 DEFAULT_TTL_S = 30.0
 FRESH_FRACTION = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
@@ -77,15 +78,15 @@ class LockHandlers:
                 if not wait.done():
                     wait.set_result(None)
 
-    @Operation("GET", "/v1/locks", Permission.READ, "Locks", params="consistent")
-    async def list(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/locks", Permission.READ, params="consistent")
+    async def list(self, request: web.Request) -> JsonResponse[api.Locks]:
         """List the locks that are held."""
         registry = await self._read_registry(request)
         rows = [lock_dict(name, lock) for name, lock in sorted(registry.locks.items())]
         return respond({"revision": registry.revision, "locks": rows})
 
-    @Operation("GET", "/v1/locks/{name}", Permission.READ, "Lock", params="consistent")
-    async def get(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/locks/{name}", Permission.READ, params="consistent")
+    async def get(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Get a lock's holder and waiters."""
         registry = await self._read_registry(request)
         name = request.match_info["name"]
@@ -98,12 +99,11 @@ class LockHandlers:
         "PUT",
         "/v1/locks/{name}",
         Permission.WRITE,
-        "Lock",
         body="LockRequest",
-        params="wait_lock note key",
+        params="wait:lock note Idempotency-Key",
         statuses="200 201",
     )
-    async def put(self, request: web.Request) -> web.Response:
+    async def put(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Acquire a lock, or renew it by sending its fencing `token`."""
         name = _reject_reserved(request.match_info["name"])
         body = only_fields(await read_json_body(request), "owner", "ttl", "token")
@@ -149,8 +149,8 @@ class LockHandlers:
             await self._instance.cluster.renew_lock(command.lock, lock.token)
         return lock
 
-    @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note key")
-    async def delete(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note Idempotency-Key")
+    async def delete(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Release a lock."""
         _reject_reserved(request.match_info["name"])
         if "token" not in request.query:
@@ -162,13 +162,13 @@ class LockHandlers:
             )
         return await self._release(request, token=parse_fencing_token(request.query["token"]))
 
-    @Operation("POST", "/v1/locks/{name}/break", Permission.ADMIN, params="note key")
-    async def break_(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/locks/{name}/break", Permission.ADMIN, params="note Idempotency-Key")
+    async def break_(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Release a lock by force, regardless of its holder."""
         await read_json_body(request)
         return await self._release(request, force=True)
 
-    async def _release(self, request: web.Request, **options: Any) -> web.Response:
+    async def _release(self, request: web.Request, **options: Any) -> JsonResponse[api.Revision]:
         command = ReleaseLock(
             lock=request.match_info["name"],
             by=request_actor(request, self._instance),
@@ -179,7 +179,7 @@ class LockHandlers:
         reply = await self._propose(command)
         return respond({"revision": reply.revision})
 
-    async def _renew(self, name: str, token: int) -> web.Response:
+    async def _renew(self, name: str, token: int) -> JsonResponse[api.Lock]:
         await self._instance.cluster.renew_lock(name, token)
         lock = self._instance.store.registry.locks.get(name)
         if lock is None or lock.token != token:  # This instance lags behind the leader.
@@ -310,17 +310,17 @@ def boot_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def lock_dict(name: str, lock: Lock) -> JsonDict:
+def lock_dict(name: str, lock: Lock) -> api.Lock:
     """Return a lock in the admin API's JSON format."""
     return {"name": name, **holder_dict(lock), "waiting": [_requester_dict(each) for each in lock.waiting]}
 
 
-def holder_dict(lock: Lock) -> JsonDict:
+def holder_dict(lock: Lock) -> api.LockHolder:
     """Return a lock's holder in the admin API's JSON format."""
     return {**_requester_dict(lock.holder), "token": lock.token, "since": lock.at}
 
 
-def _requester_dict(requester: LockRequest) -> JsonDict:
+def _requester_dict(requester: LockRequest) -> api.LockWaiter:
     return {"owner": requester.owner, "ttl": requester.ttl, "by": to_full_dict(requester.by)}
 
 

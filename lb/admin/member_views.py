@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from lb import __version__
+from lb.admin import api_types as api
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.middleware import wall_time
@@ -136,16 +137,18 @@ def _upstream_view(
     instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]
 ) -> JsonDict:
     return {
-        key: {
-            **_health_dict(backend_status(instance, upstream, backend)),
-            "in_flight": int(active.get((upstream, key), 0)),
-        }
+        key: _backend_view(backend_status(instance, upstream, backend), active.get((upstream, key), 0))
         for key, backend in upstream_entry(instance, upstream).backends.items()
     }
 
 
-def _health_dict(status: BackendStatus) -> JsonDict:
-    return {"health": status.health, "usable": status.usable, "reason": status.reason}
+def _backend_view(status: BackendStatus, active: float) -> api.BackendView:
+    return {
+        "health": status.health,
+        "usable": status.usable,
+        "reason": status.reason,
+        "in_flight": int(active),
+    }
 
 
 # Calling other members
@@ -158,12 +161,11 @@ async def cluster_view(instance: ControllerApi, upstream: str) -> dict[str, Json
     return {instance.name: await local_view(instance, params), **responses}
 
 
-async def wait_all_members(instance: ControllerApi, revision: int) -> JsonDict:
+async def wait_all_members(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
     """
     Wait until every live member's workers have applied `revision`.
 
-    In the result, `behind` lists members that did not apply it in time, and `unreachable` lists
-    those that did not respond.
+    Return the names of the members that did not apply it in time, and of those that did not respond.
     """
     seconds = WAIT_ALL_TIMEOUT_S
     params = {"revision": revision, "seconds": seconds}
@@ -174,7 +176,7 @@ async def wait_all_members(instance: ControllerApi, revision: int) -> JsonDict:
     late = [] if here else [instance.name]
     late += [name for name, response in responses.items() if response.get("routed") is False]
     unreachable = [name for name, response in responses.items() if "routed" not in response]
-    return {"behind": sorted(late), "unreachable": sorted(unreachable)}
+    return sorted(late), sorted(unreachable)
 
 
 async def abort_on_all_members(instance: ControllerApi, upstream: str, key: str) -> None:

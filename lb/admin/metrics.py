@@ -14,10 +14,11 @@ from typing import get_args
 from aiohttp import web
 
 from lb import __version__
+from lb.admin import api_types as api
 from lb.admin.alarms import ALARMS, AlarmMonitor
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi, InstanceStatus, with_counters
-from lb.admin.middleware import respond
+from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.reads import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
@@ -80,7 +81,7 @@ def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
         for user in each["used_by"]:
             kind, _, name = user.partition(".")
             key = (name if kind == "listener" else "", names)
-            if each["expires"] is not None:
+            if each["expires"] is not None and each["starts"] is not None:
                 end = each["expires"], each["expires"] - each["starts"]
                 expiries[key] = min(end, expiries.get(key, end))
             refused[key] = refused.get(key, False) or each["error"] is not None
@@ -166,12 +167,12 @@ class ProbeHandlers:
         self._scrapes: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}
 
     @Operation("GET", "/livez", Permission.ANY)
-    async def livez(self, request: web.Request) -> web.Response:
+    async def livez(self, request: web.Request) -> JsonResponse[api.Liveness]:
         """Check that the process is alive (liveness probe)."""
         return respond({"live": True})
 
-    @Operation("GET", "/readyz", Permission.ANY)
-    async def readyz(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/readyz", Permission.ANY, statuses="200 503")
+    async def readyz(self, request: web.Request) -> JsonResponse[api.Readiness]:
         """Check that this instance is ready for traffic (readiness probe)."""
         self._instance.record_ready_probe()
         unready = self._instance.not_ready_reason()
@@ -183,7 +184,7 @@ class ProbeHandlers:
         now = {each.alarm for each in self._alarms.active(cluster, reading)}
         yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
 
-    @Operation("GET", "/metrics", Permission.READ, "", media="text/plain")
+    @Operation("GET", "/metrics", Permission.READ, media="text/plain")
     async def metrics(self, request: web.Request) -> web.Response:
         """Get metrics in the Prometheus text format."""
         openmetrics = wants_openmetrics(request.headers.get("Accept", ""))

@@ -17,7 +17,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import orjson
 from aiohttp import web
@@ -72,17 +72,27 @@ PROXY_HEADERS = frozenset(
 log = logging.getLogger("lb.admin")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+T = TypeVar("T")
 
 
-def respond(data: Any, status: int = 200, **headers: str) -> web.Response:
+class JsonResponse(web.Response, Generic[T]):
+    """
+    A response whose JSON body has the type `T`, from `api_types`.
+
+    As a handler's return type, it makes mypy check the argument of `respond`, and it selects the
+    operation's schema in `/openapi.json`.
+    """
+
+
+def respond(data: T, status: int = 200, **headers: str) -> JsonResponse[T]:
     """Return a JSON response. Underscores in header names become hyphens."""
     return respond_text(orjson.dumps(data).decode(), status, headers)
 
 
-def respond_text(text: str, status: int, headers: Mapping[str, str]) -> web.Response:
+def respond_text(text: str, status: int, headers: Mapping[str, str]) -> JsonResponse[Any]:
     """Like `respond`, for a body that is already encoded as JSON."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    return web.Response(text=text, status=status, headers=named, content_type="application/json")
+    return JsonResponse(text=text, status=status, headers=named, content_type="application/json")
 
 
 def wall_time() -> float:

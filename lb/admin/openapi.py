@@ -1,22 +1,42 @@
-"""Builds `/openapi.json` from the declarations in `operations` and schemas in `openapi_shapes`."""
+"""Builds `/openapi.json` from the declarations in `operations` and the types in `api_types`."""
 
 from __future__ import annotations
 
+import re
+from collections import ChainMap
 from collections.abc import Iterable
+from http import HTTPStatus
+from typing import Annotated, Literal
 
 from lb import __version__
-from lb.admin.operations import FILES, PURGE, Operation, Permission
-from lb.admin.schemas import COUNT, DURATION, NAME, SCHEMAS, schema_ref
+from lb.admin.api_types import cluster, dashboard, instance, registry, request_bodies, routing
+from lb.admin.api_types.request_bodies import Count, Duration
+from lb.admin.json_schema import SCALARS, Keywords, schema_for
+from lb.admin.operations import EVENTS, FILES, PURGE, Operation, Permission
 from lb.admin.sessions import COOKIE, KEY_HEADER
+from lb.config.value_types import NAME
 from lb.support.json_types import JsonDict
 
+TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bodies, routing)))
+# Each tag, with the first path segments (after `/v1`) of its operations. The rest are `instance`.
+TAGS = {
+    "upstreams": ("upstreams",),
+    "traffic": ("splits", "clients", "cache", "explain", "requests"),
+    "config": ("config", "rollouts", "plugins"),
+    "cluster": ("cluster", "store"),
+    "locks": ("locks",),
+    "events": ("events", "changes"),
+    "dashboard": ("", "overview", "traffic", "session"),
+}
 
-def build_openapi(operations: Iterable[Operation]) -> JsonDict:
+
+def build_openapi(operations: Iterable[Operation]) -> instance.OpenApiDocument:
     """Return the OpenAPI 3.1 document."""
     paths: JsonDict = {}
+    schemas: JsonDict = {}
     for op in operations:
         if op.path != FILES and op.method != PURGE:  # OpenAPI 3.1 cannot describe PURGE.
-            paths.setdefault(op.path, {})[op.method.lower()] = _operation_object(op)
+            paths.setdefault(op.path, {})[op.method.lower()] = _operation_object(op, schemas)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -26,24 +46,27 @@ def build_openapi(operations: Iterable[Operation]) -> JsonDict:
         },
         "servers": [{"url": "http://127.0.0.1:9900", "description": "The default `admin.address`"}],
         "paths": paths,
-        "components": {"schemas": SCHEMAS, "securitySchemes": SECURITY_SCHEMES},
+        "components": {"schemas": dict(sorted(schemas.items())), "securitySchemes": SECURITY_SCHEMES},
         "security": [{"token": []}, {"session": [], "session_key": []}],
     }
 
 
-def _operation_object(op: Operation) -> JsonDict:
+def _operation_object(op: Operation, schemas: JsonDict) -> JsonDict:
+    """Describe an operation, and add the types that it uses to `schemas`."""
     name = op.path.strip("/").replace("/v1", "").replace("v1/", "")
     slug = name.replace("{", "").replace("}", "").replace("/", "_").replace(".", "_")
+    problem = {"application/problem+json": {"schema": schema_for(instance.Problem, schemas)}}
     operation: JsonDict = {
+        "tags": [next((tag for tag in TAGS if name.partition("/")[0] in TAGS[tag]), "instance")],
         "operationId": f"{op.method.lower()}_{slug or 'dashboard'}",
         "summary": op.summary,
         "parameters": [
-            *(_path_param(part) for part in PATH_PARAMETERS if f"{{{part}}}" in op.path),
-            *(PARAMETERS[each] for each in op.params.split()),
+            *(_parameter_object(key, "path") for key in re.findall(r"{(\w+)}", op.path)),
+            *(_parameter_object(key, "header" if key[0].isupper() else "query") for key in op.params.split()),
         ],
         "responses": {
-            **{status: _response_object(op.response, op.media) for status in op.statuses.split()},
-            "default": _response_object("Problem", "application/problem+json"),
+            **{status: _response_object(op, status, schemas) for status in op.statuses.split()},
+            "default": {"description": "Error", "content": problem},
         },
     }
     if op.permission is Permission.NOTHING:
@@ -51,105 +74,66 @@ def _operation_object(op: Operation) -> JsonDict:
     if op.body:
         operation["requestBody"] = {
             "required": op.body_required,
-            "content": {"application/json": {"schema": schema_ref(op.body)}},
+            "content": {"application/json": {"schema": schema_for(TYPES[op.body], schemas)}},
         }
     return operation
 
 
-def _response_object(schema: str, media: str) -> JsonDict:
-    content = {media: {"schema": schema_ref(schema) if schema else {"type": "string"}}}
-    return {"description": "Error" if schema == "Problem" else "Success", "content": content}
+def _response_object(op: Operation, status: str, schemas: JsonDict) -> JsonDict:
+    found = [schema_for(TYPES[name], schemas) for name in re.findall(r"api\.(\w+)", op.returns)]
+    content: JsonDict = {"schema": SCALARS[str]}
+    if op.media == EVENTS:  # The body is text. OpenAPI 3.2 calls the schema of an event `itemSchema`.
+        content["x-itemSchema"] = found[0]
+    elif found:
+        content["schema"] = {"anyOf": found} if len(found) > 1 else found[0]
+    return {"description": HTTPStatus(int(status)).phrase, "content": {op.media: content}}
 
 
-PATH_PARAMETERS = {
-    "upstream": "The upstream's name.",
-    "backend": "The backend's name or address, percent-encoded where needed.",
-    "name": "The name of the member, lock or route.",
-    "client": "A client's IP address, or a network in CIDR notation.",
-    "id": "The rollout ID (the revision at which it was proposed), or the request ID.",
-}
+def _parameter_object(key: str, location: str) -> JsonDict:
+    hint, description = PARAMETERS[location][key]
+    described = {"name": key.partition(":")[0], "in": location, "description": description}
+    return described | {"required": location == "path", "schema": schema_for(hint, {})}
 
 
-def _path_param(name: str) -> JsonDict:
-    return {
-        "name": name,
-        "in": "path",
-        "required": True,
-        "description": PATH_PARAMETERS[name],
-        "schema": NAME if name in ("upstream", "name") else {"type": "string", "minLength": 1},
-    }
-
-
-def _query_param(name: str, description: str, schema: JsonDict | None = None) -> JsonDict:
-    schema = schema or {"type": "boolean"}
-    return {"name": name, "in": "query", "description": description, "schema": schema}
-
-
-def _header_param(name: str, description: str) -> JsonDict:
-    schema = {"type": "string"}
-    return {"name": name, "in": "header", "description": description, "schema": schema}
-
-
-PARAMETERS: dict[str, JsonDict] = {
-    "force": _query_param("force", "Apply the change even if it leaves too few active backends."),
-    "force_member": _query_param(
-        "force", "Remove the member even if the remaining voters would have no quorum."
-    ),
-    "for": _query_param(
-        "for", "Revert the change automatically after this duration, such as `30m`.", DURATION
-    ),
-    "local": _query_param("local", "Purge on this instance only. This works without a quorum."),
-    "now": _query_param("now", "Abort the backend's in-flight requests instead of letting them finish."),
-    "note": _query_param("note", "A reason for the change, which is recorded with it.", {"type": "string"}),
-    "wait": _query_param(
-        "wait",
-        "Wait until every live member has applied the change. `behind` lists the members that "
-        "did not do so in time.",
-        {"enum": ["all"]},
-    ),
-    "wait_lock": _query_param(
-        "wait", "How long to wait for the lock if it is held, such as `30s`.", DURATION
-    ),
-    "token": _query_param("token", "The fencing token that was returned when the lock was acquired.", COUNT),
-    "consistent": _query_param(
-        "consistent",
-        "Confirm with the leader that this instance's copy of the cluster state is "
-        "current. Returns 503 without a quorum.",
-    ),
-    "view": _query_param(
-        "view",
-        "Add `members`: backend health, in-flight requests and revision as each member sees "
-        "them, or an error for a member that does not respond.",
-        {"enum": ["cluster"]},
-    ),
-    "upstream": _query_param("upstream", "Return only this upstream.", {"type": "string", "minLength": 1}),
-    "find": _query_param(
-        "find", "Return only backends whose name or address contains this string.", {"type": "string"}
-    ),
-    "limit": _query_param(
-        "limit",
-        "Maximum number of backends or changes to return. Backends with problems are returned first.",
-        {"type": "integer", "minimum": 0, "maximum": 100_000},
-    ),
-    "from": _query_param(
-        "from", "The first revision to send. By default, only future events are sent.", COUNT
-    ),
-    "since": _query_param("since", "Return only changes since this Unix time, in seconds."),
-    "last_event": _header_param(
-        "Last-Event-ID", "The last revision that the client received. Takes precedence over `from`."
-    ),
-    "dry_run": _query_param("dry_run", "Report what would change, without applying it."),
-    "undo": _query_param("undo", "Revert to the previously active config, ignoring the config file."),
-    "if_match": _header_param(
-        "If-Match", "Apply the change only if the revision matches this ETag; otherwise return 412."
-    ),
-    "if_none_match": _header_param(
-        "If-None-Match", "With `*`, only create the backend; return 412 if it already exists."
-    ),
-    "key": _header_param(
-        "Idempotency-Key",
-        "A unique key that makes retries safe: a write with the same key is applied only once.",
-    ),
+Name = Annotated[str, Keywords(pattern=f"^{NAME.pattern}$")]
+NonEmpty = Annotated[str, Keywords(minLength=1)]
+Limit = Annotated[Count, Keywords(maximum=100_000)]
+# The type and description of each parameter, by location and name. If a name has several meanings,
+# a suffix after a colon tells them apart.
+PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
+    "path": {
+        "upstream": (Name, "The upstream's name."),
+        "backend": (NonEmpty, "The backend's name or address, percent-encoded where needed."),
+        "name": (Name, "The name of the member, lock or route."),
+        "client": (NonEmpty, "A client's IP address, or a network in CIDR notation."),
+        "id": (NonEmpty, "The rollout ID (the revision at which it was proposed), or the request ID."),
+    },
+    "query": {
+        "force": (bool, "Apply the change even if it leaves too few active backends."),
+        "force:member": (bool, "Remove the member even if the remaining voters would have no quorum."),
+        "for": (Duration, "Revert the change automatically after this duration, such as `30m`."),
+        "local": (bool, "Purge on this instance only. This works without a quorum."),
+        "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),
+        "note": (str, "A reason for the change, which is recorded with it."),
+        "wait": (Literal["all"], "Wait until every live member has applied the change; see `behind`."),
+        "wait:lock": (Duration, "How long to wait for the lock if it is held, such as `30s`."),
+        "token": (Count, "The fencing token that was returned when the lock was acquired."),
+        "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),
+        "view": (Literal["cluster"], "Return `members`, with each member's view or its error."),
+        "upstream": (NonEmpty, "Return only this upstream."),
+        "find": (str, "Return only backends whose name or address contains this string."),
+        "limit": (Limit, "Maximum number of backends or changes. Backends with problems come first."),
+        "from": (Count, "The first revision to send. By default, only future events are sent."),
+        "since": (Annotated[float, Keywords(minimum=0)], "Return only changes since this Unix time."),
+        "dry_run": (bool, "Report what would change, without applying it."),
+        "undo": (bool, "Revert to the previously active config, ignoring the config file."),
+    },
+    "header": {
+        "Last-Event-ID": (str, "The last revision that the client received. Takes precedence over `from`."),
+        "If-Match": (str, "Apply the change only if the revision matches this ETag; otherwise return 412."),
+        "If-None-Match": (str, "With `*`, only create the backend; return 412 if it already exists."),
+        "Idempotency-Key": (str, "A unique key for safe retries: a write with this key is applied once."),
+    },
 }
 SECURITY_SCHEMES: JsonDict = {
     "token": {"type": "http", "scheme": "bearer", "description": "Required if `admin.tokens` is set."},

@@ -1,7 +1,7 @@
 """
 The `Operation` decorator, which declares each admin API operation on its handler.
 
-A declaration gives the path, required role, parameters and response. The server's routes, the
+A declaration gives the path, the required role and the parameters. The server's routes, the
 authorization checks, `/openapi.json` and the tables in the docs are all derived from it. The first
 paragraph of the handler's docstring is the operation's published summary.
 """
@@ -23,7 +23,7 @@ BACKEND: Final = UPSTREAM + "/backends/{backend}"
 FILES: Final = "/{file}"  # The dashboard's static files.
 PURGE: Final = "PURGE"  # A non-standard method that applications commonly send to HTTP caches.
 READ_PARAMS: Final = "consistent view"  # Parameters common to registry reads and, below, writes.
-WRITE_PARAMS: Final = "force note wait if_match key"
+WRITE_PARAMS: Final = "force note wait If-Match Idempotency-Key"
 EVENTS: Final = "text/event-stream"
 
 
@@ -74,14 +74,15 @@ class Operation:
     """
     One HTTP method on one path, used as a decorator on its handler.
 
-    `response` and `body` name schemas in `openapi_shapes`. `params` is a space-separated list of
-    keys of `openapi.PARAMETERS`.
+    `body` names a type in `api_types`. `params` is a space-separated list of query parameters
+    and headers from `openapi.PARAMETERS`.
+    `returns` is the source text of the handler's return annotation, which
+    names the response type as `api.NAME`.
     """
 
     method: str
     path: str
     permission: Permission
-    response: str = "Object"
     _: KW_ONLY
     body: str = ""
     body_required: bool = True
@@ -89,10 +90,12 @@ class Operation:
     statuses: str = "200"
     media: str = "application/json"
     summary: str = field(default="", init=False)
+    returns: str = field(default="", init=False)
 
     def __call__(self, handler: Handler) -> Handler:
         """Register `handler` for this operation, and take the summary from its docstring."""
         self.summary = " ".join((inspect.getdoc(handler) or "").partition("\n\n")[0].split())
+        self.returns = handler.__annotations__["return"]
         assert (self.method, self.path) not in OPERATIONS, (
             f"internal error: two handlers are registered for {self.method} {self.path}"
         )

@@ -12,17 +12,18 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import orjson
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.cluster import cluster_status_dict
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.member_views import query_members
-from lb.admin.middleware import respond, respond_text
+from lb.admin.middleware import JsonResponse, respond, respond_text
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
@@ -112,11 +113,11 @@ class OverviewHandlers:
         self._locks = asyncio.Lock(), asyncio.Lock()
         self._last: list[CounterSample] = []  # The two latest samples, as baselines for rates.
 
-    @Operation("GET", "/v1/overview", Permission.READ, "Overview", params="upstream find limit view")
-    async def get(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/overview", Permission.READ, params="upstream find limit view")
+    async def get(self, request: web.Request) -> JsonResponse[api.Overview | api.ClusterOverview]:
         """Get the data for the dashboard, refreshed once per second; rates are per second."""
         if request.query.get("view") == "cluster":
-            return respond({"members": await self._member_summaries()})
+            return respond({"members": cast(JsonDict, await self._member_summaries())})
         if "view" in request.query:
             detail = f'"{request.query["view"]}" is not a valid value for ?view'
             raise ApiProblem("bad-request", detail, "use ?view=cluster")
@@ -126,8 +127,8 @@ class OverviewHandlers:
         text = await self._get_cached(wanted, partial(self._render_overview, wanted))
         return respond_text(text, 200, {})
 
-    @Operation("GET", "/v1/traffic", Permission.READ, "Traffic")
-    async def history(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/traffic", Permission.READ)
+    async def history(self, request: web.Request) -> JsonResponse[api.Traffic]:
         """Get this instance's traffic history for the last hour."""
         return respond(
             await with_counters(
@@ -177,11 +178,15 @@ class OverviewHandlers:
         names = [wanted.upstream] if wanted.upstream else upstream_names(instance)
         table = _BackendTable(instance, self._recent, span, wanted, len(names))
         upstreams = [table.upstream_row(name, upstream_entry(instance, name)) for name in names]
-        data = {
+        data: api.Overview = {
             **status_dict(instance, cluster),
             "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
-            "traffic": traffic_rates(span) | self._latency(reading) | self._recent.problem_summary(reading),
+            "traffic": {
+                **traffic_rates(span),
+                **self._latency(reading),
+                **self._recent.problem_summary(reading),
+            },
             "alarms": self._alarms.to_dicts(cluster, reading),
             "listeners": list(_listener_rows(instance, span)),
             "routes": list(_route_rows(instance, span)),
@@ -189,7 +194,7 @@ class OverviewHandlers:
         }
         return orjson.dumps(data).decode()
 
-    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> JsonDict:
+    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> api.MemberSummary:
         instance, span = self._instance, self._rate_interval(reading)
         status = instance.status()
         backends = 0
@@ -213,7 +218,7 @@ class OverviewHandlers:
             **self._latency(reading),
         }
 
-    def _latency(self, reading: MetricsSnapshot) -> JsonDict:
+    def _latency(self, reading: MetricsSnapshot) -> api.Percentiles:
         recent = self._recent.request_latency(reading)
         return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
 
@@ -270,7 +275,7 @@ class _BackendTable:
         for (name, code), rate in span.rates("lb_backend_requests_total", "upstream", "code").items():
             self._classes.setdefault(name, {})[code,] = rate
 
-    def upstream_row(self, name: str, entry: UpstreamEntry) -> JsonDict:
+    def upstream_row(self, name: str, entry: UpstreamEntry) -> api.UpstreamRow:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         state = {
@@ -307,7 +312,9 @@ class _BackendTable:
             ],
         }
 
-    def _backend_row(self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus) -> JsonDict:
+    def _backend_row(
+        self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus
+    ) -> api.BackendRow:
         row_key = upstream, key
         latency = self._recent.backend_latency(self._reading, upstream, key)
         return {
@@ -323,7 +330,7 @@ class _BackendTable:
             "revision": backend.revision,
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **state.to_dict(),
-            "unlike": self._recent.anomalies.get(upstream, {}).get(key, {}),
+            "unlike": dict(self._recent.anomalies.get(upstream, {}).get(key, {})),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
             "requests": int(self._counts.get(row_key, 0)),
@@ -345,7 +352,7 @@ def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[
     return failures
 
 
-def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[JsonDict]:
+def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.ListenerRow]:
     reading = span.now.reading
     codes = span.rates("lb_requests_total", "listener", "code")
     bytes_in = span.rates("lb_request_bytes_total", "listener")
@@ -367,7 +374,7 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[Js
         }
 
 
-def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[JsonDict]:
+def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.RouteRow]:
     """Yield a row per route, and a row per upstream for traffic that matched no route."""
     codes: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
     for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():

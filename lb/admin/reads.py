@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import orjson
 from aiohttp import web
 
 from lb import __version__
+from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import backend_status, endpoint_dicts
 from lb.admin.controller_api import ControllerApi, run_in_thread, with_counters
-from lb.admin.middleware import query_flag, respond, respond_text, wall_time
+from lb.admin.middleware import JsonResponse, query_flag, respond, respond_text, wall_time
 from lb.admin.operations import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.recent_stats import RecentStats
@@ -36,6 +36,7 @@ CHANGES_MAX: Final = 10_000  # Per response.
 CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
 Views = Mapping[str, dict[str, Any]]  # Each member's view, by member name.
+T = TypeVar("T")
 
 
 class ReadHandlers:
@@ -53,15 +54,21 @@ class ReadHandlers:
         self._recent = recent
         self._query_views = query_views
 
-    @Operation("GET", "/v1/status", Permission.READ, "Status")
-    async def status(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/status", Permission.READ)
+    async def status(self, request: web.Request) -> JsonResponse[api.Status]:
         """Get the status of this instance."""
         instance = self._instance
         cluster = instance.cluster.status()
+        summary = status_dict(instance, cluster)
+        traffic, alarms = await with_counters(
+            lambda reading: (self._traffic_dict(reading), self._alarms.to_dicts(cluster, reading)), instance
+        )
         return respond(
             {
-                **status_dict(instance, cluster),
-                **await with_counters(partial(self._traffic_and_alarms, cluster), instance),
+                **summary,
+                "cluster": cluster_summary_dict(cluster),
+                "traffic": traffic,
+                "alarms": alarms,
                 "changed": last_changes(
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
@@ -69,8 +76,8 @@ class ReadHandlers:
             X_Revision=str(instance.routed_revision()),
         )
 
-    @Operation("GET", "/v1/upstreams", Permission.READ, "Upstreams", params=READ_PARAMS)
-    async def upstreams(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/upstreams", Permission.READ, params=READ_PARAMS)
+    async def upstreams(self, request: web.Request) -> JsonResponse[api.Upstreams]:
         """List all upstreams."""
         instance = self._instance
         views = await self._handle_read_params(request, "")
@@ -89,8 +96,8 @@ class ReadHandlers:
         text = await with_counters(render, instance)
         return respond_text(text, 200, self._revision_headers(revision))
 
-    @Operation("GET", UPSTREAM, Permission.READ, "Upstream", params=READ_PARAMS)
-    async def upstream(self, request: web.Request) -> web.Response:
+    @Operation("GET", UPSTREAM, Permission.READ, params=READ_PARAMS)
+    async def upstream(self, request: web.Request) -> JsonResponse[api.Upstream]:
         """Get an upstream and its backends."""
         name = request.match_info["upstream"]
         views = await self._handle_read_params(request, name)
@@ -100,11 +107,11 @@ class ReadHandlers:
             lambda reading: upstream_dict(instance, recent, reading, name, entry), instance
         )
         if views is not None:
-            data["members"] = views
+            data["members"] = cast("dict[str, api.UpstreamView]", views)
         return self._respond_with_etag(data, data["revision"])
 
-    @Operation("GET", BACKEND, Permission.READ, "Backend", params=READ_PARAMS)
-    async def backend(self, request: web.Request) -> web.Response:
+    @Operation("GET", BACKEND, Permission.READ, params=READ_PARAMS)
+    async def backend(self, request: web.Request) -> JsonResponse[api.Backend]:
         """Get a backend."""
         name = request.match_info["upstream"]
         views = await self._handle_read_params(request, name)
@@ -119,20 +126,20 @@ class ReadHandlers:
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", "/v1/config", Permission.READ)
-    async def config(self, request: web.Request) -> web.Response:
+    async def config(self, request: web.Request) -> JsonResponse[api.ActiveConfig]:
         """Get the active config."""
         status, config = self._instance.status(), self._instance.config
-        data = {
+        data: api.ActiveConfig = {
             "generation": status.generation,
             "source": status.source,
             "files": list(status.files),
             # Serializing takes a second with thousands of upstreams.
-            "config": orjson.Fragment(await run_in_thread(config.model_dump_json)),
+            "config": cast(Any, orjson.Fragment(await run_in_thread(config.model_dump_json))),
         }
         return respond(data, ETag=f'"{status.generation}"')
 
-    @Operation("GET", "/v1/changes", Permission.READ, "Changes", params="since limit")
-    async def changes(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/changes", Permission.READ, params="since limit")
+    async def changes(self, request: web.Request) -> JsonResponse[api.Changes]:
         """List the last month's changes, oldest first, with the requests that undo them."""
         rows, since = (request.query.get(name, "") for name in ("limit", "since"))
         if not all(map(_is_number, (rows or "1", since or "1"))):
@@ -158,17 +165,14 @@ class ReadHandlers:
                     "bad-request", f'"{other}" is not a valid value for ?view', "use ?view=cluster"
                 )
 
-    def _respond_with_etag(self, data: Any, revision: int) -> web.Response:
+    def _respond_with_etag(self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()
         return respond_text(text, 200, self._revision_headers(revision))
 
     def _revision_headers(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
 
-    def _traffic_and_alarms(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, Any]:
-        return {"traffic": self._traffic_dict(reading), "alarms": self._alarms.to_dicts(cluster, reading)}
-
-    def _traffic_dict(self, reading: MetricsSnapshot) -> dict[str, Any]:
+    def _traffic_dict(self, reading: MetricsSnapshot) -> api.TrafficTotals:
         by_code = reading.sum_by("lb_requests_total", "code")
         blocks = self._instance.store.registry.blocks.values()
         return {
@@ -181,13 +185,13 @@ class ReadHandlers:
         }
 
 
-def last_changes(changes: Sequence[Mapping[str, Any]], now: float) -> list[Mapping[str, Any]]:
+def last_changes(changes: Sequence[api.Change], now: float) -> list[api.Change]:
     """
     Return the latest config change, backend change and other change, newest first.
 
     Reporting one of each keeps a later minor change from hiding an important one.
     """
-    found: dict[str, Mapping[str, Any]] = {}
+    found: dict[str, api.Change] = {}
     for each in reversed(changes):
         kind = each["kind"]
         if kind in CONFIG_KINDS:
@@ -285,8 +289,8 @@ def _registry_upstreams(instance: ControllerApi) -> Mapping[str, UpstreamEntry]:
 # JSON representations
 
 
-def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> dict[str, Any]:
-    """Return the instance status, without traffic statistics."""
+def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
+    """Return the instance status, without the cluster and the traffic statistics."""
     status = instance.status()
     unready = instance.not_ready_reason()
     return {
@@ -319,18 +323,6 @@ def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> dict[str, An
             }
             for worker in status.workers
         ],
-        "cluster": {
-            "id": cluster.id,
-            "role": cluster.role,
-            "leader": cluster.leader,
-            "term": cluster.term,
-            "revision": cluster.revision,
-            "quorum": cluster.quorum,
-            "state": public_name(cluster.state),
-            "age_s": round(cluster.age_s, 3),
-            "waiting_for": list(cluster.waiting_for),
-            "detail": cluster.detail,
-        },
         "elsewhere": cluster.other_instances_problems(status.name),
         "forced": [
             {"upstream": upstream, "backend": key, "to": to}
@@ -346,9 +338,25 @@ def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> dict[str, An
     }
 
 
+def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:
+    """Return the cluster status, without the members and the log indexes."""
+    return {
+        "id": cluster.id,
+        "role": cluster.role,
+        "leader": cluster.leader,
+        "term": cluster.term,
+        "revision": cluster.revision,
+        "quorum": cluster.quorum,
+        "state": public_name(cluster.state),
+        "age_s": round(cluster.age_s, 3),
+        "waiting_for": list(cluster.waiting_for),
+        "detail": cluster.detail,
+    }
+
+
 def upstream_dict(
     instance: ControllerApi, recent: RecentStats, reading: MetricsSnapshot, name: str, entry: UpstreamEntry
-) -> dict[str, Any]:
+) -> api.Upstream:
     """Return an upstream in the admin API's JSON format."""
     configured = instance.config.upstream.get(name)
     return {
@@ -370,7 +378,7 @@ def backend_dict(
     reading: MetricsSnapshot,
     upstream: str,
     backend: BackendEntry,
-) -> dict[str, Any]:
+) -> api.Backend:
     """Return a backend in the admin API's JSON format."""
     problem = recent.problem_backends(reading).get((upstream, backend.key), "")
     status = backend_status(instance, upstream, backend, problem)
@@ -400,20 +408,14 @@ def backend_dict(
             + reading.total("lb_backend_requests_total", **labels, code="5xx")
         ),
         "latency_ms": recent.backend_latency(reading, upstream, backend.key),
-        "changed": _last_change_dict(backend),
+        # At revision 0, the backend comes from the config file and is not in the registry yet.
+        "changed": to_full_dict(backend.changed) if backend.revision else None,
         "endpoints": endpoint_dicts(instance, upstream, backend.address),
     }
 
 
 def _is_number(text: str) -> bool:
     return text.replace(".", "", 1).isdecimal() and len(text) <= DIGITS_MAX
-
-
-def _last_change_dict(backend: BackendEntry) -> dict[str, Any] | None:
-    if backend.revision == 0:
-        return None  # The backend comes from the config file and is not in the registry yet.
-    changed = backend.changed
-    return to_full_dict(changed)
 
 
 def _views_for_upstream(views: Views, upstream: str) -> dict[str, Any]:
@@ -444,7 +446,7 @@ def _views_for_backend(views: Views, key: str) -> dict[str, Any]:
 
 def draining_removed(
     reading: MetricsSnapshot, upstream: str, entry: UpstreamEntry
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[api.LeavingBackend]:
     """Yield the backends that were removed from the registry but still have in-flight requests."""
     active = reading.sum_by_label("lb_backend_requests_in_flight", "backend", upstream=upstream)
     for key, count in active.items():
@@ -459,21 +461,21 @@ class PluginHandlers:
         self._instance = instance
 
     @Operation("GET", "/v1/plugins", Permission.READ)
-    async def get(self, request: web.Request) -> web.Response:
+    async def get(self, request: web.Request) -> JsonResponse[api.Plugins]:
         """List the plugins in use, with their error and event counts."""
         return respond({"plugins": await with_counters(self._plugin_rows, self._instance)})
 
-    def _plugin_rows(self, reading: MetricsSnapshot) -> list[dict[str, Any]]:
+    def _plugin_rows(self, reading: MetricsSnapshot) -> list[api.Plugin]:
         config = self._instance.config
         errors = reading.sum_by("lb_plugin_errors_total", "plugin")
         off = reading.sum_by("lb_plugin_off", "plugin")
         events = reading.sum_by("lb_plugin_events_total", "plugin", "event")
-        uses: dict[str, list[dict[str, Any]]] = {}
+        uses: dict[str, list[api.PluginUse]] = {}
         for location, use in iter_plugin_entries(config.plugins, config.listener, config.route):
             path = [str(part) for part in location if isinstance(part, str)]
             where = ".".join(part for part in path if part not in ("plugins", "use")) or "all"
             uses.setdefault(use.use, []).append({"at": where, "on_error": use.on_error})
-        items = []
+        items: list[api.Plugin] = []
         for known, code in config.plugins.code.items():
             kind, _, name = known.rpartition(":")
             items.append(

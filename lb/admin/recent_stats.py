@@ -6,8 +6,9 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from lb.admin import api_types as api
 from lb.admin import failure_summary
 from lb.admin.anomalies import BackendSample, find_anomalies
 from lb.admin.backend_status import backend_status
@@ -123,11 +124,11 @@ class RecentStats:
         since = max(backend.changed.at, status.since or 0.0) + configured.slow_start
         return backend.weight if status.usable and since < wall_time() - WINDOW_SAMPLES * SAMPLE_S else 0
 
-    def request_latency(self, reading: MetricsSnapshot) -> dict[str, Any]:
+    def request_latency(self, reading: MetricsSnapshot) -> api.Latency:
         """Return the p50 and p99 request duration, in milliseconds."""
         return self._percentiles(reading.histogram(REQUEST), ())
 
-    def backend_latency(self, reading: MetricsSnapshot, upstream: str, key: str) -> dict[str, Any]:
+    def backend_latency(self, reading: MetricsSnapshot, upstream: str, key: str) -> api.Latency:
         """Return a backend's p50 and p99 time to first byte, in milliseconds."""
         labels = (("upstream", upstream), ("backend", key))
         return self._percentiles(reading.histogram(BACKEND, **dict(labels)), labels)
@@ -159,7 +160,7 @@ class RecentStats:
         }
         return {name: share for name, share in shares.items() if share >= UNKNOWN_FRACTION}
 
-    def problem_summary(self, reading: MetricsSnapshot) -> dict[str, Any]:
+    def problem_summary(self, reading: MetricsSnapshot) -> api.TrafficProblems:
         """Return recent worker problems that health checks do not reveal."""
         older = self._oldest
         codes = _counter_deltas(older.codes, reading.sum_by("lb_requests_total", "code"))
@@ -189,7 +190,7 @@ class RecentStats:
         entry = self._instance.store.registry.upstreams.get(upstream)
         return entry is None or key in entry.backends
 
-    def _percentiles(self, now: Histogram, labels: Labels) -> dict[str, Any]:
+    def _percentiles(self, now: Histogram, labels: Labels) -> api.Latency:
         delta = now.minus(self._oldest.latency.get(labels, NO_OBSERVATIONS))
         return {"p50": to_millis(delta.quantile(0.5)), "p99": to_millis(delta.quantile(0.99))}
 

@@ -9,10 +9,9 @@ network.
 
 from __future__ import annotations
 
-from typing import Any
-
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.middleware import query_flag, wall_time
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import canonical_key
@@ -80,7 +79,7 @@ def is_renewal(existing: BackendEntry, fields: BackendFields, networks: tuple[st
     )
 
 
-def registration_dict(backend: BackendEntry) -> dict[str, Any]:
+def registration_dict(backend: BackendEntry) -> api.Registered:
     """
     Return a backend as a register token sees it: its settings and its lease expiry.
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from datetime import datetime
-from typing import Final
+from typing import Final, cast
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.member_views import query_members
-from lb.admin.middleware import respond
+from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.errors import AccordError
@@ -34,23 +35,23 @@ class RequestLookup:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/requests", Permission.READ, "Requests")
-    async def list(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/requests", Permission.READ)
+    async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
         """List this instance's recent failed requests, newest first."""
         found = await self._instance.query_workers("exchanges", id="")
         found.sort(key=lambda each: str(each["ts"]), reverse=True)
-        return respond({"requests": found[:ROWS_MAX]})
+        return respond({"requests": cast("list[api.Request]", found[:ROWS_MAX])})
 
-    @Operation("GET", "/v1/requests/{id}", Permission.READ, "Request")
-    async def get(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/requests/{id}", Permission.READ)
+    async def get(self, request: web.Request) -> JsonResponse[api.Request]:
         """Get the outcome of a recent request, and which backends were eligible for it."""
         id_ = request.match_info["id"]
         params = {"id": id_}
         if found := await self.on_peer_query(None, params):
-            return respond(found)
+            return respond(cast("api.Request", found))
         responses = await query_members(self._instance, "exchange", params, PEER_TIMEOUT_S)
         if found := next((each for each in responses.values() if "id" in each), {}):
-            return respond(found)
+            return respond(cast("api.Request", found))
         unreachable = ", ".join(sorted(name for name, each in responses.items() if "error" in each))
         raise ApiProblem(
             "not-found",

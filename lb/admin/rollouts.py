@@ -8,10 +8,12 @@ from typing import Final
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.access import is_anonymous
 from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S, check_anonymous_rollout
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
+    JsonResponse,
     idempotency_key,
     only_fields,
     parse_seconds,
@@ -28,7 +30,6 @@ from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
 from lb.renames import CONFIG_KEYS, public_name, rename_message
-from lb.support.json_types import JsonDict
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
 CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
@@ -41,24 +42,24 @@ class RolloutHandlers:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/rollouts", Permission.READ, "Rollouts")
-    async def get_all(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/rollouts", Permission.READ)
+    async def get_all(self, request: web.Request) -> JsonResponse[api.Rollouts]:
         """List rollouts, newest first."""
         registry = self._instance.store.registry
         changed = self._changes_by_rollout(registry.rollouts)
         return respond(
             {
-                "active": registry.active_rollout and registry.active_rollout.id,
-                "voting": registry.voting_rollout and registry.voting_rollout.id,
+                "active": registry.active_rollout.id if registry.active_rollout else None,
+                "voting": registry.voting_rollout.id if registry.voting_rollout else None,
                 "members": await self._instance.rollouts.member_states(),
                 "rollouts": [
-                    rollout_dict(each) | {"changed": changed.get(each.id, "")}
+                    {**rollout_dict(each), "changed": changed.get(each.id, "")}
                     for each in reversed(registry.rollouts)
                 ],
             }
         )
 
-    def _changes_by_rollout(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
+    def _changes_by_rollout(self, rollouts: Sequence[Rollout]) -> dict[int | None, str]:
         """Return what each rollout changed on this instance, by ID, as shown by `lb events`."""
         since = min((each.offered.at for each in rollouts), default=wall_time())
         return {
@@ -66,8 +67,8 @@ class RolloutHandlers:
             for each in reversed(self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout"))
         }
 
-    @Operation("GET", "/v1/rollouts/{id}", Permission.READ, "Rollout")
-    async def get(self, request: web.Request) -> web.Response:
+    @Operation("GET", "/v1/rollouts/{id}", Permission.READ)
+    async def get(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Get a rollout, and the rollout that each member is running."""
         return respond(await self._rollout_with_members(self._require_rollout(request)))
 
@@ -75,12 +76,11 @@ class RolloutHandlers:
         "POST",
         "/v1/rollouts",
         Permission.ADMIN,
-        "Rollout",
         body="Config",
-        params="force note key",
+        params="force note Idempotency-Key",
         statuses="201",
     )
-    async def post(self, request: web.Request) -> web.Response:
+    async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll out a config to all instances; it is applied on all of them or on none."""
         body = only_fields(
             await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
@@ -113,32 +113,32 @@ class RolloutHandlers:
         data = await self._rollout_with_members(rollout, APPLY_TIMEOUT_S)
         return respond({**data, "left_out": own}, 201)
 
-    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, "Rollout", params="note key")
-    async def confirm(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note Idempotency-Key")
+    async def confirm(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Confirm a rollout, so that it is not rolled back automatically."""
         return await self._end_rollout(request, "confirm")
 
-    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, "Rollout", params="note key")
-    async def roll_back(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note Idempotency-Key")
+    async def roll_back(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll back to the previous config, or cancel a rollout that is still in voting."""
         return await self._end_rollout(request, "rollback")
 
-    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, "Rollout", params="note key")
-    async def detach(self, request: web.Request) -> web.Response:
+    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note Idempotency-Key")
+    async def detach(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Detach from a rollout: each instance uses its own config file from its next reload."""
         return await self._end_rollout(request, "release")  # The stored name of this action.
 
-    async def _end_rollout(self, request: web.Request, how: str) -> web.Response:
+    async def _end_rollout(self, request: web.Request, how: str) -> JsonResponse[api.Rollout]:
         only_fields(await read_json_body(request))
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
         rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
         return respond(await self._rollout_with_members(rollout, APPLY_TIMEOUT_S))
 
-    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> JsonDict:
+    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
         members = await self._instance.rollouts.member_states(seconds)
         registry = self._instance.store.registry  # Read after the wait: it may have changed.
         data = rollout_dict(registry.rollout(rollout.id) or rollout)
-        active = registry.active_rollout and registry.active_rollout.id
+        active = registry.active_rollout.id if registry.active_rollout else None
         return {**data, "active": active, "members": members}
 
     def _require_rollout(self, request: web.Request) -> Rollout:
@@ -151,21 +151,20 @@ class RolloutHandlers:
         return known[text]
 
 
-def rollout_dict(rollout: Rollout) -> JsonDict:
+def rollout_dict(rollout: Rollout) -> api.Rollout:
     """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
     offered, since, ended = rollout.offered, rollout.since, rollout.ended
-    data: JsonDict = {
+    data: api.Rollout = {
         "id": rollout.id,
         "name": rollout.name,
         "state": public_name(rollout.stage),
         "reason": rollout.why,
         "by": to_full_dict(offered.by),
         "at": offered.at,
-        "revision": since and since.revision,
-        "ended": ended and to_full_dict(ended),
+        "revision": since.revision if since else None,
+        "ended": to_full_dict(ended) if ended else None,
         "votes": {
-            name: {"vote": None if vote is None else "no" if vote.no else "yes"}
-            | ({"reason": vote.no} if vote and vote.no else {})
+            name: {"vote": "no", "reason": vote.no} if vote and vote.no else {"vote": "yes" if vote else None}
             for name, vote in rollout.votes.items()
         },
     }

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.access import AccessControl
 from lb.admin.actions import ActionHandlers
 from lb.admin.alarms import AlarmMonitor
@@ -24,14 +25,13 @@ from lb.admin.cache import CacheHandlers
 from lb.admin.clients import BlockHandlers, ClientHandlers
 from lb.admin.cluster import ClusterHandlers
 from lb.admin.connections import AdminListener, TlsProvider, no_tls
-from lb.admin.controller_api import ControllerApi
+from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
 from lb.admin.locks import LockHandlers
 from lb.admin.member_views import cluster_view
 from lb.admin.metrics import ProbeHandlers
-from lb.admin.middleware import BODY_BYTES_MAX, browser_guard, error_middleware
-from lb.admin.openapi import build_openapi
+from lb.admin.middleware import BODY_BYTES_MAX, JsonResponse, browser_guard, error_middleware, respond
 from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
 from lb.admin.reads import PluginHandlers, ReadHandlers
@@ -155,9 +155,9 @@ class OpenApiHandler:
     """The handler for `/openapi.json`."""
 
     @Operation("GET", "/openapi.json", Permission.ANY)
-    async def get(self, request: web.Request) -> web.Response:
+    async def get(self, request: web.Request) -> JsonResponse[api.OpenApiDocument]:
         """Get the OpenAPI description of the admin API."""
-        return web.json_response(openapi_document())
+        return respond(await run_in_thread(openapi_document))
 
 
 def all_operations() -> list[Operation]:
@@ -165,6 +165,8 @@ def all_operations() -> list[Operation]:
     return sorted(OPERATIONS.values(), key=lambda op: (op.path, METHODS.index(op.method)))
 
 
-def openapi_document() -> dict[str, Any]:
-    """Return `/openapi.json`."""
+def openapi_document() -> api.OpenApiDocument:
+    """Return `/openapi.json`. It is built on demand, so it costs no startup time or idle memory."""
+    from lb.admin.openapi import build_openapi  # noqa: PLC0415
+
     return build_openapi(all_operations())

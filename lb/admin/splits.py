@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.admin.middleware import parse_value, read_json_body, respond
+from lb.admin.middleware import JsonResponse, parse_value, read_json_body, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
 from lb.config.value_types import Percentage
 from lb.registry import SetSplit, to_full_dict
-from lb.support.json_types import JsonDict
 
 
 class SplitHandlers:
@@ -22,7 +22,7 @@ class SplitHandlers:
         self._writes = writes
 
     @Operation("GET", "/v1/splits", Permission.READ)
-    async def list(self, request: web.Request) -> web.Response:
+    async def list(self, request: web.Request) -> JsonResponse[api.Splits]:
         """List the traffic splits of all routes."""
         names = {**self._instance.config.route, **self._instance.store.registry.splits}
         rows = [each for name in names if (each := self._split_dict(name))["shares"]]
@@ -32,12 +32,10 @@ class SplitHandlers:
         "PUT",
         "/v1/splits/{name}",
         Permission.WRITE,
-        "WriteResult",
         body="Shares",
-        body_required=False,
-        params="note wait if_match key",
+        params="note wait If-Match Idempotency-Key",
     )
-    async def put(self, request: web.Request) -> web.Response:
+    async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Split a route's traffic between upstreams."""
         route = self._require_route(request)
         shares = (await read_json_body(request)).get("shares")
@@ -60,10 +58,8 @@ class SplitHandlers:
             request, route, tuple((name, parse_value(Percentage(), shares[name])) for name in order)
         )
 
-    @Operation(
-        "DELETE", "/v1/splits/{name}", Permission.WRITE, "WriteResult", params="note wait if_match key"
-    )
-    async def delete(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait If-Match Idempotency-Key")
+    async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
         name = request.match_info["name"]
         gone = name in self._instance.store.registry.splits
@@ -71,7 +67,7 @@ class SplitHandlers:
 
     async def _propose_split(
         self, request: web.Request, route: str, shares: tuple[tuple[str, float], ...]
-    ) -> web.Response:
+    ) -> JsonResponse[api.WriteResult]:
         command = SetSplit(route=route, shares=shares, **self._writes.command_fields(request))
         return await self._writes.write(request, command)
 
@@ -86,7 +82,7 @@ class SplitHandlers:
             )
         return name
 
-    def _split_dict(self, name: str) -> JsonDict:
+    def _split_dict(self, name: str) -> api.Split:
         split = self._instance.store.registry.splits.get(name)
         route = self._instance.config.route.get(name)
         configured = route.upstream if route and isinstance(route.upstream, dict) else {}
@@ -95,5 +91,5 @@ class SplitHandlers:
             "route": name,
             "shares": {upstream: Percentage().serialize(share) for upstream, share in shares.items()},
             "source": "api" if split else "file",
-            "changed": split and to_full_dict(split.changed),
+            "changed": to_full_dict(split.changed) if split else None,
         }

@@ -7,8 +7,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.middleware import wall_time
 from lb.admin.recent_stats import REQUEST, to_millis
@@ -61,22 +62,22 @@ class SampleInterval(NamedTuple):
         """Return a counter's total rate per second."""
         return sum(self.rates(name).values())
 
-    def latency(self, **labels: str) -> JsonDict:
+    def latency(self, **labels: str) -> api.Percentiles:
         """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
         before = self.before.reading.histogram(REQUEST, **labels)
         durations = self.now.reading.histogram(REQUEST, **labels).minus(before)
         return {"p50_ms": to_millis(durations.quantile(0.5)), "p99_ms": to_millis(durations.quantile(0.99))}
 
 
-def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> JsonDict:
+def rates_by_status_class(rates: dict[tuple[str, ...], float]) -> api.StatusRates:
     """Sum rates by status class. The last element of each key is the status code or class."""
     found: Counter[str] = Counter()
     for key, rate in rates.items():
         found[f"{key[-1][:1]}xx"] += rate  # type: ignore[assignment]
-    return {each: round(found[each], 2) for each in STATUS_CLASSES}
+    return cast("api.StatusRates", {each: round(found[each], 2) for each in STATUS_CLASSES})
 
 
-def traffic_rates(span: SampleInterval) -> JsonDict:
+def traffic_rates(span: SampleInterval) -> api.TrafficRates:
     """Return instance-wide rates per second, and the current connection and queue counts."""
     now = span.now.reading
     return {
@@ -111,7 +112,7 @@ class TrafficHistory:
         if before is not None:
             self.points.append(_history_point(SampleInterval(before, self.newest)))
 
-    def to_dict(self, now: CounterSample) -> JsonDict:
+    def to_dict(self, now: CounterSample) -> api.Traffic:
         """Return all points, oldest first. Just after startup, include the partial interval."""
         points = list(self.points)
         if len(points) < POINTS_MIN and self.newest is not None and now.at - self.newest.at >= PARTIAL_MIN_S:
@@ -120,5 +121,5 @@ class TrafficHistory:
 
 
 def _history_point(span: SampleInterval) -> tuple[Any, ...]:
-    point = {"at": round(wall_time(), 1), **traffic_rates(span), **span.latency()}
+    point: JsonDict = {"at": round(wall_time(), 1), **traffic_rates(span), **span.latency()}
     return tuple(point[column] for column in COLUMNS)

@@ -13,10 +13,12 @@ from typing import Any
 
 from aiohttp import web
 
+from lb.admin import api_types as api
 from lb.admin.access import CALLER, caller_name
 from lb.admin.controller_api import ControllerApi, with_counters
 from lb.admin.member_views import abort_on_all_members, members_using_upstream, wait_all_members
 from lb.admin.middleware import (
+    JsonResponse,
     idempotency_key,
     only_fields,
     parse_seconds,
@@ -88,13 +90,12 @@ class WriteHandlers:
         "PUT",
         BACKEND,
         Permission.REGISTER,
-        "WriteResult",
         body="BackendSpec",
         body_required=False,
-        params=f"{WRITE_PARAMS} if_none_match",
+        params=f"{WRITE_PARAMS} If-None-Match",
         statuses="200 201",
     )
-    async def put_backend(self, request: web.Request) -> web.Response:
+    async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Add or replace a backend; its `state` is unchanged unless the body sets it."""
         key = parse_backend_key(request)
         fields = parse_fields(await read_json_body(request), key)
@@ -126,10 +127,8 @@ class WriteHandlers:
             PutBackend(key=key, fields=fields, if_none_match=none_match == "*", networks=networks, **common),
         )
 
-    @Operation(
-        "PATCH", BACKEND, Permission.WRITE, "WriteResult", body="BackendSpec", params=f"for {WRITE_PARAMS}"
-    )
-    async def patch_backend(self, request: web.Request) -> web.Response:
+    @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
+    async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update the given fields of a backend."""
         key = self._existing_key(request)
         fields = parse_fields(await read_json_body(request), key)
@@ -138,8 +137,8 @@ class WriteHandlers:
             request, PatchBackend(key=key, fields=fields, lasts=duration, **self.command_fields(request))
         )
 
-    @Operation("DELETE", BACKEND, Permission.REGISTER, "WriteResult", params=f"{WRITE_PARAMS} now")
-    async def delete_backend(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
+    async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Remove a backend; its in-flight requests finish unless `now` is set."""
         key = self._existing_key(request)
         now = query_flag(request, "now")
@@ -148,35 +147,35 @@ class WriteHandlers:
             await abort_on_all_members(self._instance, request.match_info["upstream"], key)
         return response
 
-    @Operation("PATCH", UPSTREAM, Permission.WRITE, "WriteResult", body="UpstreamPatch", params=WRITE_PARAMS)
-    async def patch_upstream(self, request: web.Request) -> web.Response:
+    @Operation("PATCH", UPSTREAM, Permission.WRITE, body="UpstreamPatch", params=WRITE_PARAMS)
+    async def patch_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update several backends of an upstream atomically."""
         body = await read_json_body(request)
         edits = parse_edits(body)
         return await self.write(request, PatchUpstream(edits=edits, **self.command_fields(request)))
 
-    @Operation("DELETE", UPSTREAM, Permission.ADMIN, "WriteResult", params=WRITE_PARAMS)
-    async def delete_upstream(self, request: web.Request) -> web.Response:
+    @Operation("DELETE", UPSTREAM, Permission.ADMIN, params=WRITE_PARAMS)
+    async def delete_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Delete an upstream that is no longer in any member's config."""
         common = self.command_fields(request)
         users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
         return await self.write(request, RemoveUpstream(named_by=users, **common))
 
-    async def restore(self, request: web.Request, content: dict[str, Any]) -> web.Response:
+    async def restore(self, request: web.Request, content: dict[str, Any]) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, as an ordinary write."""
         command = Restore(content=restorable_parts(content), **self.command_fields(request))
         return await self.write(request, command)
 
-    @Operation("POST", BACKEND + "/renew", Permission.REGISTER, "Lease", params="note")
-    async def renew(self, request: web.Request) -> web.Response:
+    @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
+    async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
         """Renew a backend's lease for its full TTL; on 404, register the backend again."""
         only_fields(await read_json_body(request))
         key = self._existing_key(request)
         by = request_actor(request, self._instance)
         data = await self._instance.cluster.renew(request.match_info["upstream"], key, by)
-        return respond({**data, "expires": wall_time() + data["ttl"]})
+        return respond({"ttl": data["ttl"], "suspect": data["suspect"], "expires": wall_time() + data["ttl"]})
 
-    async def write(self, request: web.Request, command: Command) -> web.Response:
+    async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
         instance = self._instance
         wait = request.query.get("wait")
         if wait not in (None, "all"):
@@ -185,11 +184,14 @@ class WriteHandlers:
         reply = await propose_command(instance, await self._as_deregistration(command))
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
-        data: dict[str, Any] = {"revision": reply.revision, "routed": routed}
+        data: api.WriteResult = {"revision": reply.revision, "routed": routed}
         is_register = request[CALLER].role == "register"
         if wait == "all":
-            lagging = await wait_all_members(instance, reply.revision)
-            data |= {"routed": not any(lagging.values())} if is_register else lagging
+            behind, unreachable = await wait_all_members(instance, reply.revision)
+            if is_register:
+                data["routed"] = not (behind or unreachable)
+            else:
+                data["behind"], data["unreachable"] = behind, unreachable
         if reply.backend is not None and is_register:
             data["backend"] = own = registration_dict(reply.backend)
             data["routed"] &= not own["reason"]

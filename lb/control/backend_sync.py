@@ -20,6 +20,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
+from lb.admin import api_types as api
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, RegistryStore, UnknownOutcome
 from lb.config.schema import Config
 from lb.errors import StartError, error_reason
@@ -275,8 +276,8 @@ class FileSyncResult:
             for change in reply.changes
         ]
 
-    def refused(self) -> list[dict[str, str]]:
-        """Return the refusals for a reload response: `{"upstream", "reason", "detail", "hint"}`."""
+    def refused(self) -> list[api.Refusal]:
+        """Return the refusals for a reload response."""
         refusals = [
             (name, reply.refusal.code.value, reply.refusal.detail, reply.refusal.hint)
             for name, reply in self.replies.items()
@@ -288,7 +289,7 @@ class FileSyncResult:
             for name, code, detail, hint in refusals
         ]
 
-    def stale(self) -> list[dict[str, str]]:
+    def stale(self) -> list[api.BackendProblem]:
         """Return the backends that were skipped because other members applied newer changes."""
         return [
             {"upstream": name, "backend": key, "reason": "stale-file"}
@@ -296,7 +297,7 @@ class FileSyncResult:
             for key in reply.stale
         ]
 
-    def differs(self) -> list[dict[str, str]]:
+    def differs(self) -> list[api.BackendRef]:
         """Return the backends in which a first-time file differs from the registry's file view."""
         return [
             {"upstream": name, "backend": key}

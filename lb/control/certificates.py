@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import orjson
 
+from lb.admin import api_types as api
 from lb.config.certificates import (
     BadCertificateError,
     CaBundle,
@@ -300,7 +301,7 @@ class CertificateStore:
             data.append((key, info))
         return orjson.dumps(data)
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[api.Certificate]:
         """Return each certificate's status: its users, hostnames, validity period and errors."""
         return [
             {

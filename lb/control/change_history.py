@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 import orjson
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.cluster.state_machine import AppliedEntry
 from lb.control.audit import BATCH_THRESHOLD, describe_entry, is_new_file_upstream
@@ -163,7 +164,7 @@ class ChangeHistory:
         text = f"{prefix}: {summarize_changes(changed)}"
         self.record("rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 
-    def latest_changes(self, since: float, rows: int, kind: str = "") -> list[JsonDict]:
+    def latest_changes(self, since: float, rows: int, kind: str = "") -> list[api.Change]:
         """
         Return up to `rows` of the latest changes since the Unix time `since`, oldest first.
 
@@ -171,7 +172,7 @@ class ChangeHistory:
         obsolete.
         """
         of_kind = orjson.dumps({"kind": kind})[1:-1] if kind else b""
-        found: list[JsonDict] = []
+        found: list[api.Change] = []
         changed_since: set[str] = set()
         for at, line in reversed(self._lines):
             if len(found) >= rows:

@@ -22,6 +22,7 @@ from typing import Any
 import orjson
 
 from lb import __version__
+from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.member_views import VIEW_TIMEOUT_S, MemberApi, query_members
 from lb.admin.middleware import wall_time
@@ -595,7 +596,7 @@ class Controller:
 
     async def reload(
         self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, after: Wait | None = None
-    ) -> Mapping[str, Any]:
+    ) -> api.Reload:
         if undo:
             # Check first, or the error would be blamed on the file.
             self._reloader.require_undoable()

@@ -20,6 +20,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+from lb.admin import api_types as api
 from lb.cluster.proposals import RefusedError, RegistryStore
 from lb.config.diff import ConfigDiff, auth_restart_keys, diff
 from lb.config.drift import find_backend_drift
@@ -120,7 +121,7 @@ class Reloader:
         force: bool = False,
         undo: bool = False,
         after: Wait | None = None,
-    ) -> dict[str, Any]:
+    ) -> api.Reload:
         """
         Load the config file and activate it. Return the body of the reload response.
 
@@ -210,7 +211,7 @@ class Reloader:
             used = listener_addresses(self._active.loaded.config)
             self._deps.supervisor.unbind(each for each in addresses if each not in used)
 
-    async def apply_rollout(self, loaded: LoadedConfig) -> dict[str, Any]:
+    async def apply_rollout(self, loaded: LoadedConfig) -> api.Reload:
         """Activate a rollout on this instance. Fails like `reload`, changing nothing."""
         async with self._lock:
             await self._deps.prepare(loaded.config)
@@ -228,7 +229,7 @@ class Reloader:
             loaded = replace(self._active.loaded, rollout=None)
             self._set_active(replace(self._active, loaded=loaded))
 
-    async def sync(self, by: Actor, *, dry_run: bool = False) -> dict[str, Any]:
+    async def sync(self, by: Actor, *, dry_run: bool = False) -> api.Reload:
         """Reset the registry's file view to the backends in the active config."""
         deps = self._deps
         async with self._reload_lock():
@@ -268,7 +269,7 @@ class Reloader:
 
     async def _apply_config(
         self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool, undone: str = ""
-    ) -> dict[str, Any]:
+    ) -> api.Reload:
         loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
         start = loop.time()
         after = before.next_generation(loaded, deps.wall(), undone)
@@ -317,10 +318,8 @@ class Reloader:
         self._active = active
         self._deps.activate(active)
 
-    def _build_reply(
-        self, changes: ConfigDiff, outcome: FileSyncResult, loaded: LoadedConfig
-    ) -> dict[str, Any]:
-        reply: dict[str, Any] = {
+    def _build_reply(self, changes: ConfigDiff, outcome: FileSyncResult, loaded: LoadedConfig) -> api.Reload:
+        reply: api.Reload = {
             "generation": self._active.generation,
             "changed": describe_reload(changes, outcome),
             "needs_restart": changes.needs_restart,
@@ -334,7 +333,7 @@ class Reloader:
 
     async def _dry_run(
         self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool
-    ) -> dict[str, Any]:
+    ) -> api.Reload:
         """Return the response that a reload would give, as far as a dry run can tell."""
         commands = self._plan_proposals(loaded, by, force=force)
         _, registry = dry_run_all(self._deps.store.registry, await self._plan_evictions(loaded, commands))
@@ -464,16 +463,19 @@ def _backend_addresses(config: Config) -> Collection[str]:
 
 
 def _log_outcome(outcome: FileSyncResult) -> None:
-    for each in outcome.refused():
-        about = {"upstream": each["upstream"]}
+    for refusal in outcome.refused():
+        about = {"upstream": refusal["upstream"]}
         log.warning(
-            "upstream %s: backend changes were not applied: %s", each["upstream"], each["detail"], extra=about
+            "upstream %s: backend changes were not applied: %s",
+            refusal["upstream"],
+            refusal["detail"],
+            extra=about,
         )
-    for each in outcome.stale():
+    for stale in outcome.stale():
         log.warning(
             "upstream %s: ignored the config file entry for %s because the cluster's "
             "backend list has a newer change",
-            *(each["upstream"], each["backend"]),
+            *(stale["upstream"], stale["backend"]),
         )
     for each in outcome.differs():
         log.warning(
@@ -500,8 +502,8 @@ def _runtime_differences(config: Config, registry: Registry) -> list[str]:
     return find_backend_drift(config, upstreams)
 
 
-def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> dict[str, Any]:
-    reply: dict[str, Any] = {
+def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> api.Reload:
+    reply: api.Reload = {
         "changed": [_format_backend_change(each) for each in outcome.changed()],
         "refused": outcome.refused(),
         "warnings": outcome.warnings,
@@ -512,7 +514,7 @@ def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> dict[str, Any]:
     return reply
 
 
-def _add_pending(reply: dict[str, Any], outcome: FileSyncResult) -> None:
+def _add_pending(reply: api.Reload, outcome: FileSyncResult) -> None:
     if outcome.pending:
         reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.pending_reason}
 

@@ -16,7 +16,9 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import cast
 
+from lb.admin import api_types as api
 from lb.cluster.member import ClusterMember
 from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
@@ -354,7 +356,7 @@ class RolloutManager:
             raise RefusedError("not-found", f"rollout {id_} does not exist")
         return rollout
 
-    async def member_states(self, seconds: float = 0.0) -> dict[str, JsonDict]:
+    async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         """
         Return `{"rollout": id, "problem": text}` for each instance, by name.
 
@@ -365,7 +367,7 @@ class RolloutManager:
         own, others = await asyncio.gather(
             self.wait_applied(None, params), self._cluster.call_all_members("rollout", params, timeout)
         )
-        return dict(sorted({self._cluster.name: own, **others}.items()))
+        return cast(JsonDict, dict(sorted({self._cluster.name: own, **others}.items())))
 
     async def wait_applied(self, _: object, params: JsonDict) -> JsonDict:
         """Return this instance's rollout state once it has applied the decision or failed to."""

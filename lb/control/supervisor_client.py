@@ -8,6 +8,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from lb.admin import api_types as api
 from lb.admin.controller_api import WorkerStatus
 from lb.errors import OperatorError, StartError
 from lb.ipc import channel
@@ -37,7 +38,7 @@ class SupervisorClient:
         self.metrics: dict[int, int] = {}  # Counter memory fds by slot (negative slot: retired).
         self._reading: MetricsSnapshot | None = None
         self._reading_slots: tuple[int, ...] = ()  # The slots that `_reading` covers.
-        self.upgrading: Mapping[str, Any] | None = None  # A running or failed upgrade.
+        self.upgrading: api.UpgradeStatus | None = None  # A running or failed upgrade.
 
     # Messages from the supervisor
 
@@ -52,7 +53,7 @@ class SupervisorClient:
     def on_welcome(self, message: Message) -> None:
         """Record the state of the last upgrade, which may still be in progress."""
         failed = message["upgrade"]
-        self.upgrading = {"state": "failed", **failed} if failed else None
+        self.upgrading = {"state": "failed", "error": failed["error"], "at": failed["at"]} if failed else None
         if message["taking"]:
             self.upgrading = {"state": "taking over", "error": None, "at": None}
 

@@ -29,10 +29,14 @@ def to_dict(value: Any) -> JsonDict:
     return cast(JsonDict, _make_encoder(cls, full=False)(value))
 
 
-def to_full_dict(value: Any) -> JsonDict:
-    """Convert a dataclass instance to a dict with all of its fields, for external consumers."""
+def to_full_dict(value: Any) -> Any:
+    """
+    Convert a dataclass instance to a dict with all of its fields, for external consumers.
+
+    The result is `Any` so that a caller can use it as the `TypedDict` that has those fields.
+    """
     cls: Any = type(value)
-    return cast(JsonDict, _make_encoder(cls, full=True)(value))
+    return _make_encoder(cls, full=True)(value)
 
 
 def from_dict(cls: type[T], data: JsonDict) -> T:

@@ -61,7 +61,7 @@ def admin_with_tokens(folder: Path) -> Iterator[AdminHarness]:
 
 
 def author_of(office: AdminHarness, key: str = "127.0.0.1:9001") -> dict[str, Any]:
-    return to_full_dict(office.instance.store.registry.upstreams["app"].backends[key].changed.by)
+    return dict(to_full_dict(office.instance.store.registry.upstreams["app"].backends[key].changed.by))
 
 
 def send_headers(

@@ -564,7 +564,7 @@ def test_openapi_lists_every_path(office: AdminHarness) -> None:
 
 def test_openapi_has_the_details_that_client_generators_need() -> None:
     """List item types, integer widths, extensible responses and the server."""
-    left = [openapi_document()]
+    left: list[object] = [openapi_document()]
     assert openapi_document()["servers"][0]["url"] == f"http://{Admin().address}"
     while left:
         each = left.pop()

@@ -160,8 +160,8 @@ def test_membership_changes_produce_events() -> None:
     gone = apply_member_change(registry, "remove", 7, encode_member("", "", by, 10.0))
 
     made: dict[str, Any] = {"member": "b", "by": by}
-    added = event_dict(AppliedEntry(1, 1, registry, True, member_change="add", at=9.0, **made))
-    removed = event_dict(AppliedEntry(2, 1, gone, True, member_change="remove", at=10.0, **made))
+    added: Any = event_dict(AppliedEntry(1, 1, registry, True, member_change="add", at=9.0, **made))
+    removed: Any = event_dict(AppliedEntry(2, 1, gone, True, member_change="remove", at=10.0, **made))
 
     assert (added["revision"], added["at"], added["kind"]) == (1, 9.0, "member-add")
     assert (added["member"], added["by"]["token"], added["changes"]) == ("b", "ops", [])

@@ -230,7 +230,7 @@ def test_rates_are_differences_between_two_readings() -> None:
     meters.observe(took, 0.02)
 
     span = SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))
-    traffic = {**traffic_rates(span), **span.latency()}
+    traffic: dict[str, Any] = {**traffic_rates(span), **span.latency()}
     os.close(memory)
 
     assert {name: traffic[name] for name in ("2xx", "4xx", "5xx", "http2")} == {

@@ -30,7 +30,7 @@ from lb.telemetry.metric_names import FAMILIES
 # These classes also hold private state of the data path.
 OURS_WITHIN = (lb.plugin.Request, lb.plugin.Response, lb.plugin.Headers)
 # Not guaranteed: the dashboard ships with the daemon that it queries, and demos are throwaway.
-UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/session", "Traffic", "Overview", "Session")
+UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/session")
 UNPROMISED_COMMAND = " demo"
 RECORD = Path(__file__).with_name("recorded.txt")
 
@@ -78,13 +78,19 @@ def _api() -> Iterator[tuple[str, str]]:
             yield f"api {method.upper()} {path}", "is there"
             for each in operation.get("parameters", ()):
                 yield f"api {method.upper()} {path} {each['name']}", f"in {each['in']}"
-    for name, schema in api["components"]["schemas"].items():
-        if name in UNPROMISED:
-            continue
-        for field, shape in schema.get("properties", {}).items():
+    schemas = api["components"]["schemas"]
+    promised = [each for path, each in api["paths"].items() if path not in UNPROMISED]
+    for name in _referenced(promised, schemas) | {"Token"}:  # The login body is guaranteed.
+        for field, shape in schemas[name]["properties"].items():
             yield f"api {name}.{field}", _shape(shape)
     for code, kind in PROBLEM_KINDS.items():
         yield f"api problem {code}", str(kind.status)
+
+
+def _referenced(node: object, schemas: dict[str, Any]) -> set[str]:
+    """Return the names of the schemas that `node` refers to, directly or indirectly."""
+    names = set(re.findall(r"#/components/schemas/(\w+)", str(node)))
+    return names.union(*(_referenced(schemas[name], schemas) for name in names))
 
 
 def _shape(schema: Any) -> str:
@@ -92,10 +98,12 @@ def _shape(schema: Any) -> str:
         return "anything"
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
+    if "anyOf" in schema:
+        return " or ".join(sorted(map(_shape, schema["anyOf"])))
     kind = schema.get("type", "anything")
     if kind == "array":
         return f"list of {_shape(schema.get('items'))}"
-    return " or ".join(sorted(kind)) if isinstance(kind, list) else str(kind)
+    return str(kind)
 
 
 def _logs() -> Iterator[tuple[str, str]]:

@@ -192,7 +192,7 @@ async def test_bad_pair_keeps_the_old_one_and_is_logged_after_a_delay(
     await store.poll_files()
     assert store.status()[0]["error"] is None
     await store.poll_files()
-    assert "does not match certificate" in store.status()[0]["error"]
+    assert "does not match certificate" in str(store.status()[0]["error"])
     assert "does not match certificate" in caplog.text
     assert store.current is before
     assert not changes
@@ -208,11 +208,11 @@ async def test_new_failure_reason_is_logged_without_a_file_change(files: Files) 
     files.cert.unlink()
     await store.poll_files()
     await store.poll_files()
-    assert "no such file" in store.status()[0]["error"]
+    assert "no such file" in str(store.status()[0]["error"])
     files.cert.symlink_to(files.cert)
     await store.poll_files()
     await store.poll_files()
-    assert "cannot be read" in store.status()[0]["error"]
+    assert "cannot be read" in str(store.status()[0]["error"])
 
 
 async def test_next_controller_resumes_from_the_worker_snapshot(files: Files) -> None:
@@ -225,7 +225,7 @@ async def test_next_controller_resumes_from_the_worker_snapshot(files: Files) ->
     await fresh.prepare(files.config, lenient=True)
     fresh.activate(files.config)
     assert fresh.current == store.current
-    assert "no such file" in fresh.status()[0]["error"]
+    assert "no such file" in str(fresh.status()[0]["error"])
 
 
 async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files) -> None:
@@ -244,7 +244,7 @@ async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files)
     assert plans.upstreams[0].tls.ca not in {"", *store.current.parts}
     assert store.probe_context(files.config, "app").cert_store_stats()["x509"] == 0
     assert store.probe_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
-    assert all("no such file" in each["error"] for each in store.status())
+    assert all("no such file" in str(each["error"]) for each in store.status())
 
     files.cert.write_bytes(cert)
     files.ca.write_bytes(ca)
@@ -260,8 +260,8 @@ async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) ->
     await store.poll_files()
     await store.poll_files()
     assert store.current is before
-    assert "expired at 2001-01-01" in store.status()[0]["error"]
-    assert "the previous version stays in use until 3000" in store.status()[0]["trouble"]
+    assert "expired at 2001-01-01" in str(store.status()[0]["error"])
+    assert "the previous version stays in use until 3000" in str(store.status()[0]["trouble"])
     await store.prepare(files.config)  # It does not make a reload fail.
     store.activate(files.config)
     assert store.current == before
@@ -280,7 +280,7 @@ async def test_not_yet_valid_certificate_waits_for_its_start_date(files: Files) 
     for _ in range(3):
         await store.poll_files()
     assert store.current is before
-    assert "is not valid before 2025-11-25" in store.status()[0]["trouble"]
+    assert "is not valid before 2025-11-25" in str(store.status()[0]["trouble"])
 
     now[0] += 2 * day
     await store.poll_files()

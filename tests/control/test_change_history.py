@@ -49,7 +49,7 @@ class Group:
         applied = AppliedEntry(1, 1, self.registry, changed=True, command=command, reply=reply, **more)
         self.history.on_applied([applied])
 
-    def told(self, since: float = 0.0) -> list[dict[str, Any]]:
+    def told(self, since: float = 0.0) -> list[Any]:
         return self.history.latest_changes(since, 100)
 
 

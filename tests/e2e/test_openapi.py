@@ -24,7 +24,7 @@ from e2e.harness import PATIENCE, Daemon
 from lb.admin.server import openapi_document
 
 EXAMPLES = int(os.environ.get("API_EXAMPLES", "6"))  # Per operation.
-API = schemathesis.openapi.from_dict(openapi_document())
+API = schemathesis.openapi.from_dict(dict(openapi_document()))
 # Operations that stop the instance or never finish. Other tests cover them.
 LEFT_OUT = {"POST /v1/stop", "POST /v1/upgrade", "GET /v1/events"}
 OPERATIONS = {

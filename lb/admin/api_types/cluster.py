@@ -1,0 +1,124 @@
+"""Responses about the cluster: its status, membership, recovery and config rollouts."""
+
+from collections.abc import Sequence
+from typing import Annotated, Literal, NotRequired, TypedDict, get_args
+
+from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
+from lb.admin.json_schema import Keywords
+from lb.cluster.status import ClusterState, MemberStatus, Role
+from lb.renames import public_name
+
+
+class ClusterSummary(Revision):
+    """The cluster as this instance sees it. `leader` is empty if there is no leader."""
+
+    id: str
+    role: Role
+    leader: str
+    term: int
+    quorum: bool
+    state: Annotated[str, Keywords(enum=[public_name(each) for each in get_args(ClusterState)])]
+    detail: str
+    age_s: Annotated[float, "Seconds since the registry was last known to be current."]
+    waiting_for: list[str]
+
+
+class ClusterDetails(ClusterSummary):
+    """The cluster and its members."""
+
+    commit: int
+    applied: int
+    failure_tolerance: int
+    store: Annotated[str, "The URL of the external store, or empty for the embedded log."]
+    downgrade_window_s: int
+    members: Sequence[MemberStatus]
+    non_members: dict[str, str]
+
+
+class Cluster(ClusterDetails):
+    """The cluster and its members, as the instance `name` sees them."""
+
+    name: str
+
+
+class AddedMember(Revision):
+    """The result of adding a member. The state is `member` if it had already joined."""
+
+    member: str
+    state: Literal["member", "joining"]
+
+
+class Leader(TypedDict):
+    """The name of the new leader."""
+
+    leader: str
+
+
+class NewCluster(Revision):
+    """The ID of a new cluster. `alive` lists members that were declared lost but still run."""
+
+    cluster: str
+    alive: NotRequired[dict[str, str]]
+
+
+class Migration(Revision):
+    """The result of a migration. `revision_there` is the revision in the destination store."""
+
+    to: str
+    revision_there: NotRequired[int]
+
+
+class OkToStop(TypedDict):
+    """Whether the `left` remaining voters are at least the number `needed` for a quorum."""
+
+    ok: bool
+    reason: str
+    voters: int
+    needed: int
+    left: int
+
+
+class Backup(Revision):
+    """A backup of the registry. Its other fields are internal; keep them for a restore."""
+
+    id: str
+
+
+class Vote(TypedDict):
+    """A member's vote on a rollout, or null if it has not voted yet."""
+
+    vote: Literal["yes", "no"] | None
+    reason: NotRequired[str]
+
+
+class MemberRollout(TypedDict, total=False):
+    """The rollout that a member runs, or 0 for its own file. An unreachable member has `error`."""
+
+    rollout: int
+    problem: str
+    error: str
+
+
+class Rollout(RolloutRef):
+    """A config rollout. `left_out` lists the per-instance sections that were not rolled out."""
+
+    reason: str
+    by: Actor
+    at: UnixTime
+    revision: int | None
+    ended: ChangeStamp | None
+    votes: dict[str, Vote]
+    confirm_by: NotRequired[UnixTime]
+    changed: NotRequired[str]
+    active: NotRequired[int | None]
+    members: NotRequired[dict[str, MemberRollout]]
+    left_out: NotRequired[list[str]]
+
+
+class Rollouts(TypedDict):
+    """Recent rollouts, newest first. `active` and `voting` are rollout IDs."""
+
+    active: int | None
+    voting: int | None
+    members: dict[str, MemberRollout]
+    rollouts: list[Rollout]

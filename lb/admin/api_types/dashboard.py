@@ -1,0 +1,156 @@
+"""Responses for the dashboard and `lb top`. The compatibility guarantee does not cover them."""
+
+from collections.abc import Sequence
+from typing import NotRequired, TypedDict
+
+from lb.admin.api_types.cluster import ClusterDetails
+from lb.admin.api_types.instance import Alarm, InstanceSummary, TrafficProblems
+from lb.admin.api_types.registry import (
+    BackendSummary,
+    CheckOutcome,
+    Revision,
+    UnixTime,
+    UpstreamSummary,
+    Usability,
+)
+
+# Responses per second, by status class.
+StatusRates = TypedDict("StatusRates", {"2xx": float, "3xx": float, "4xx": float, "5xx": float})
+
+
+class Percentiles(TypedDict):
+    """Recent latency percentiles. They are null without recent requests."""
+
+    p50_ms: float | None
+    p99_ms: float | None
+
+
+class ClientRates(StatusRates):
+    """Rates per second, and the number of open client connections."""
+
+    http2: float
+    connections: int
+    bytes_in: int
+    bytes_out: int
+
+
+class TrafficRates(ClientRates):
+    """An instance's rates per second, and its numbers of connections and queued requests."""
+
+    queue: int
+
+
+class OverviewTraffic(TrafficRates, Percentiles, TrafficProblems):
+    """An instance's rates per second, latency and recent problems."""
+
+
+class ListenerRow(ClientRates):
+    """A listener and its traffic. Rates are per second."""
+
+    name: str
+    addresses: list[str]
+    tls: bool
+    connections_max: int | None
+    refused: int
+    limited: int
+
+
+class RouteRow(StatusRates, Percentiles):
+    """A route and its traffic. `to` lists its upstreams, and `kept` is cache hits per second."""
+
+    name: str
+    to: list[str]
+    kept: float
+
+
+class HealthRow(Usability):
+    """A backend's health, and the time at which it last changed."""
+
+    check: CheckOutcome | None
+    since: UnixTime | None
+    down_s: float
+
+
+class BackendRow(BackendSummary, HealthRow, Percentiles):
+    """A backend and its traffic. `unlike` describes, by field, how it differs from the others."""
+
+    key: str
+    unlike: dict[str, str]
+    requests_per_s: float
+    failures_per_s: float
+    retries: int
+    ejections: int
+
+
+class UpstreamRow(UpstreamSummary, StatusRates):
+    """An upstream and its traffic. `usable`, `all` and `found` (by the filter) count backends."""
+
+    protocol: str | None
+    usable: int
+    all: int
+    found: int
+    queue: int
+    active: int
+    errors: int
+    retries: int
+    ejections: int
+    backends: list[BackendRow]
+
+
+class Overview(InstanceSummary, Revision):
+    """The state and the traffic of this instance."""
+
+    cluster: ClusterDetails
+    traffic: OverviewTraffic
+    alarms: list[Alarm]
+    listeners: list[ListenerRow]
+    routes: list[RouteRow]
+    upstreams: list[UpstreamRow]
+
+
+class MemberSummary(TrafficRates, Percentiles):
+    """A member's key figures. `troubled` has a reason for each unusable `upstream/backend`."""
+
+    ready: bool
+    not_ready_reason: str | None
+    started: UnixTime
+    generation: int
+    workers: int
+    usable: int
+    backends: int
+    troubled: dict[str, str]
+
+
+class MemberError(TypedDict):
+    """The reason that a member did not respond."""
+
+    error: str
+
+
+class ClusterOverview(TypedDict):
+    """The response to `?view=cluster`: each member's key figures, by member name."""
+
+    members: dict[str, MemberSummary | MemberError]
+
+
+class Traffic(TypedDict):
+    """The traffic history, oldest first. Each point has one value for each of `columns`."""
+
+    interval_s: float
+    columns: Sequence[str]
+    points: Sequence[Sequence[float | None]]
+
+
+class Session(TypedDict):
+    """The caller's token name and role. A new session also has a `ttl` in seconds, and a `key`."""
+
+    name: str
+    role: str
+    ttl: int | None
+    key: NotRequired[str]
+
+
+class ClosedSession(TypedDict):
+    """The result of logging out."""
+
+    closed: bool

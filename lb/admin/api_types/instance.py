@@ -1,0 +1,287 @@
+"""Responses about one instance: its status, config, plugins, probes and errors."""
+
+from typing import Annotated, NotRequired, Required, TypedDict
+
+from lb.admin.api_types.cluster import ClusterSummary, Rollout
+from lb.admin.api_types.registry import Change, ChangeStamp, Latency, LockHolder, UnixTime
+from lb.admin.json_schema import Keywords
+from lb.admin.problems import PROBLEM_KINDS
+from lb.config import diagnostics
+from lb.support.json_types import JsonDict
+
+
+class ConfigSource(TypedDict):
+    """The origin of the active config. `generation` increases with each reload."""
+
+    generation: int
+    source: str
+    files: list[str]
+
+
+class ActiveConfig(ConfigSource):
+    """The active config."""
+
+    config: Annotated[JsonDict, "The settings, with the keys of the config file and without secrets."]
+
+
+class ConfigStatus(ConfigSource):
+    """The state of the config. `error` is the error of the last reload, if it failed."""
+
+    error: str | None
+    on_disk: str
+    reloaded: UnixTime
+    own_file_differs: bool | None
+
+
+class Worker(TypedDict):
+    """A worker process. `edition` is the number of the config snapshot that it uses."""
+
+    slot: int
+    pid: int
+    up: bool
+    edition: int
+    restarts: int
+
+
+class UpgradeStatus(TypedDict):
+    """An upgrade that failed or is in progress."""
+
+    state: str
+    error: str | None
+    at: UnixTime | None
+
+
+class BackendRef(TypedDict):
+    """A backend of an upstream."""
+
+    upstream: str
+    backend: str
+
+
+class BackendProblem(BackendRef):
+    """A problem with a backend."""
+
+    reason: str
+
+
+class ForcedBackend(BackendRef):
+    """A backend that is forced `up` or `down` on this instance."""
+
+    to: str
+
+
+class ForceResult(BackendRef):
+    """The new override of a backend, and the member on which it applies."""
+
+    forced: str
+    member: str
+
+
+class Certificate(TypedDict):
+    """A certificate file. `trouble` describes a load error or an approaching expiry."""
+
+    used_by: list[str]
+    cert: str
+    names: list[str]
+    starts: UnixTime | None
+    expires: UnixTime | None
+    error: str | None
+    trouble: str | None
+
+
+class SplitOverride(TypedDict):
+    """A traffic split that was set through the API. Shares are fractions from 0 to 1."""
+
+    route: str
+    shares: dict[str, float]
+    changed: ChangeStamp
+
+
+class TrafficProblems(TypedDict):
+    """Problems of about the last 30 seconds that health checks do not reveal."""
+
+    accept_paused: int
+    turned_away: int
+    log_lines_lost: int
+    plugins_off: list[str]
+    requests_lately: int
+    errors_lately: int
+    failures: str
+    backends_in_trouble: list[BackendProblem]
+
+
+class TrafficTotals(TrafficProblems):
+    """Traffic statistics. `requests` and `errors` count from the start of the instance."""
+
+    requests: int
+    errors: int
+    connections: int
+    latency_ms: Latency
+    clients_blocked: int
+
+
+class Alarm(TypedDict):
+    """An active alarm. `view` is the dashboard view that has the details."""
+
+    alarm: str
+    text: str
+    view: str
+
+
+class InstanceSummary(TypedDict):
+    """The state of an instance. `elsewhere` lists the problems of the other instances."""
+
+    name: str
+    version: str
+    pid: int
+    compiled: Annotated[bool, "Whether the request path runs as compiled code rather than plain Python."]
+    uptime_s: float
+    ready: bool
+    not_ready_reason: str | None
+    stopping: bool
+    build: str
+    upgrade: UpgradeStatus | None
+    config: ConfigStatus
+    workers: list[Worker]
+    elsewhere: list[str]
+    forced: list[ForcedBackend]
+    certificates: list[Certificate]
+    splits: list[SplitOverride]
+
+
+class Status(InstanceSummary):
+    """The status of an instance. `changed` has the latest change of each sort."""
+
+    cluster: ClusterSummary
+    traffic: TrafficTotals
+    alarms: list[Alarm]
+    changed: list[Change]
+
+
+class Refusal(TypedDict):
+    """The reason that the registry rejected the config file's backends for an upstream."""
+
+    upstream: str
+    reason: str
+    detail: str
+    hint: str
+
+
+class PendingUpstreams(TypedDict):
+    """Upstreams whose backend changes are not committed yet. They are retried automatically."""
+
+    upstreams: list[str]
+    reason: str
+
+
+class Reload(TypedDict, total=False):
+    """The result of a reload or a sync. In a dry run, `live` lists changes made at runtime."""
+
+    changed: Required[list[str]]
+    refused: Required[list[Refusal]]
+    warnings: Required[list[str]]
+    generation: int
+    needs_restart: list[str]
+    stale: list[BackendProblem]
+    differs: list[BackendRef]
+    pending: PendingUpstreams
+    edition: int
+    revision: int
+    replaced: Annotated[list[int], "The slots of workers that were replaced because they lagged."]
+    live: list[str]
+    dry_run: bool
+
+
+class PluginUse(TypedDict):
+    """A config section that uses a plugin."""
+
+    at: str
+    on_error: str
+
+
+# The class syntax cannot declare a field that is named like a Python keyword.
+PluginFile = TypedDict("PluginFile", {"from": str})
+
+
+class Plugin(PluginFile):
+    """A plugin, with the file that it was loaded `from` and its counters."""
+
+    name: str
+    kind: str
+    digest: str
+    uses: list[PluginUse]
+    errors: int
+    off: int
+    events: dict[str, int]
+
+
+class Plugins(TypedDict):
+    """All plugins in use."""
+
+    plugins: list[Plugin]
+
+
+class Stopping(TypedDict):
+    """A shutdown that has begun. Draining starts after `grace_s` and takes at most `drain_s`."""
+
+    stopping: bool
+    pid: int
+    grace_s: float
+    drain_s: float
+
+
+class Upgrading(TypedDict):
+    """An upgrade that has begun. `pid` is the process ID of the new supervisor."""
+
+    upgrading: bool
+    pid: int
+
+
+class Liveness(TypedDict):
+    """The result of the liveness probe."""
+
+    live: bool
+
+
+class Readiness(TypedDict):
+    """The result of the readiness probe."""
+
+    ready: bool
+    reason: NotRequired[str]
+
+
+class OpenApiDocument(TypedDict):
+    """An OpenAPI 3.1 document."""
+
+    openapi: str
+    info: dict[str, str]
+    servers: list[dict[str, str]]
+    paths: JsonDict
+    components: JsonDict
+    security: list[dict[str, list[str]]]
+
+
+class ProblemExtensions(TypedDict, total=False):
+    """The fields that only some error codes have."""
+
+    revision: int
+    idempotency_key: str
+    holder: LockHolder | None
+    rollout: Rollout
+    errors: list[diagnostics.Problem]
+    count: int
+    text: str
+    compact_revision: int
+    current_revision: int
+    oldest: int
+
+
+class Problem(ProblemExtensions):
+    """An error, as RFC 9457 problem details. `code` determines the optional fields."""
+
+    type: str
+    code: Annotated[str, Keywords(enum=list(PROBLEM_KINDS))]
+    title: str
+    status: int
+    detail: str
+    hint: str

@@ -1,0 +1,353 @@
+"""Responses about the registry: upstreams, backends, splits, clients, locks and their changes."""
+
+from typing import Annotated, NotRequired, Required, TypedDict
+
+from lb.admin.json_schema import Keywords
+from lb.model import REPORTED_HEALTHS, State
+from lb.registry import RolloutStage
+from lb.renames import public_name
+from lb.support.json_types import JsonDict
+
+UnixTime = Annotated[float, "Unix time, in seconds."]
+Seconds = Annotated[float, "A duration, in seconds."]
+BackendState = Annotated[str, Keywords(enum=[each.value for each in State])]
+BackendHealth = Annotated[str, Keywords(enum=[each.value for each in REPORTED_HEALTHS])]
+RolloutState = Annotated[str, Keywords(enum=[public_name(each) for each in RolloutStage])]
+Source = Annotated[str, Keywords(enum=["file", "api"])]
+
+
+class Revision(TypedDict):
+    """A revision of the registry."""
+
+    revision: int
+
+
+class Actor(TypedDict):
+    """The author of a change. `token` is the name of an API token, not its secret."""
+
+    token: str
+    member: str
+    source: str
+    note: str
+
+
+class ChangeStamp(Revision):
+    """The author, revision and time of a change."""
+
+    by: Actor
+    at: UnixTime
+
+
+class Latency(TypedDict):
+    """Recent latency percentiles, in milliseconds. They are null without recent requests."""
+
+    p50: float | None
+    p99: float | None
+
+
+class CheckOutcome(TypedDict):
+    """Whether a health check passed, and why."""
+
+    ok: bool
+    reason: str
+
+
+class CheckResult(CheckOutcome):
+    """The result of a health check, which took `ms` milliseconds."""
+
+    at: UnixTime
+    ms: float
+
+
+class Ejection(TypedDict):
+    """An ejection by outlier detection."""
+
+    cause: str
+    reason: str
+    times: int
+    seconds_left: float
+
+
+class Health(TypedDict):
+    """The results of active health checks and of outlier detection on this instance."""
+
+    health: BackendHealth
+    ejected: bool
+
+
+class Endpoint(Health):
+    """One resolved address of a backend."""
+
+    address: str
+    last_check: CheckResult | None
+    ejection: Ejection | None
+
+
+class BackendSettings(TypedDict):
+    """The settings that every description of a backend has."""
+
+    address: str
+    weight: int
+    backup: bool
+
+
+class BackendRecord(BackendSettings):
+    """A backend's settings and state. If `until` is set, a temporary change ends then."""
+
+    state: BackendState
+    until: UnixTime | None
+    source: Source
+    ttl: Seconds | None
+    suspect: bool
+
+
+class Usability(Health):
+    """Whether this instance sends new requests to a backend."""
+
+    usable: Annotated[bool, "Whether this instance sends new requests to the backend."]
+    reason: Annotated[str, "Why the backend is not usable or, if it is usable, a warning about it."]
+
+
+class BackendSummary(BackendRecord, Usability, Revision):
+    """A backend's settings, status and counters."""
+
+    forced: Annotated[str, Keywords(enum=["up", "down"])] | None
+    in_flight: int
+    requests: int
+    errors: int
+
+
+class BackendView(TypedDict, total=False):
+    """A backend as one member sees it. A member that does not respond has only `error`."""
+
+    revision: int
+    health: BackendHealth | None
+    usable: bool
+    reason: str
+    in_flight: int
+    error: str
+
+
+class Backend(BackendSummary):
+    """A backend. With `?view=cluster`, `members` has each member's view, by member name."""
+
+    name: str | None
+    labels: dict[str, str]
+    last_check: CheckResult | None
+    latency_ms: Latency
+    changed: ChangeStamp | None
+    endpoints: list[Endpoint]
+    members: NotRequired[dict[str, BackendView]]
+
+
+class Registered(BackendSettings):
+    """The backend as it is returned to a token with the register role."""
+
+    name: str | None
+    labels: dict[str, str]
+    ttl: Seconds
+    expires: UnixTime
+    reason: str | None
+
+
+class LeavingBackend(TypedDict):
+    """A backend that was removed, but still has in-flight requests."""
+
+    address: str
+    in_flight: int
+
+
+class UpstreamView(TypedDict, total=False):
+    """An upstream as one member sees it. A member that does not respond has only `error`."""
+
+    revision: int
+    backends: dict[str, BackendView]
+    error: str
+
+
+class UpstreamSummary(Revision):
+    """An upstream without its backends. `configured` is false if only the registry has it."""
+
+    name: str
+    configured: bool
+    balance: str | None
+    panic: bool
+    leaving: list[LeavingBackend]
+
+
+class Upstream(UpstreamSummary):
+    """An upstream. With `?view=cluster`, `members` has each member's view, by member name."""
+
+    backends: list[Backend]
+    members: NotRequired[dict[str, UpstreamView]]
+
+
+class Upstreams(Revision):
+    """All upstreams."""
+
+    upstreams: list[Upstream]
+
+
+class WriteResult(Revision, total=False):
+    """The result of a write. `behind` and `unreachable` list members, and require `?wait=all`."""
+
+    routed: Required[Annotated[bool, "Whether every worker of this instance has applied the change."]]
+    behind: list[str]
+    unreachable: list[str]
+    backend: Backend | Registered
+    upstream: Upstream
+
+
+class Lease(TypedDict):
+    """A backend's renewed lease."""
+
+    ttl: Seconds
+    suspect: bool
+    expires: UnixTime
+
+
+class Split(TypedDict):
+    """A route's traffic split. `shares` has a percentage, such as `10%`, for each upstream."""
+
+    route: str
+    shares: dict[str, str]
+    source: Source
+    changed: ChangeStamp | None
+
+
+class Splits(Revision):
+    """All traffic splits."""
+
+    splits: list[Split]
+
+
+class ClientBlock(TypedDict):
+    """The block that applies to a client."""
+
+    until: UnixTime
+    changed: ChangeStamp
+
+
+class Client(TypedDict):
+    """The traffic of a client IP address or network, summed over all instances."""
+
+    client: str
+    requests_per_s: float
+    failures_per_s: float
+    connections: int
+    blocked: ClientBlock | None
+
+
+class Clients(TypedDict):
+    """The busiest and the blocked clients. The members in `unreachable` are not counted."""
+
+    clients: list[Client]
+    unreachable: list[str]
+
+
+class LockWaiter(TypedDict, total=False):
+    """A request for a lock."""
+
+    owner: str
+    ttl: Seconds
+    by: Actor
+
+
+class LockHolder(LockWaiter):
+    """The holder of a lock."""
+
+    token: Annotated[int, "Fencing token. Each new holder gets a larger value."]
+    since: NotRequired[UnixTime]
+
+
+class Lock(LockHolder):
+    """A lock. After a renewal, an instance that lags behind returns only `name` and `token`."""
+
+    name: str
+    waiting: NotRequired[list[LockWaiter]]
+
+
+class Locks(Revision):
+    """All locks that are held."""
+
+    locks: list[Lock]
+
+
+class Change(TypedDict):
+    """An entry of the change history."""
+
+    at: UnixTime
+    kind: str
+    text: str
+    by: Actor | None
+    revision: int | None
+    undo: Annotated[list[str | JsonDict | None] | None, "The undo request, as [method, path, body]."]
+
+
+class Changes(TypedDict):
+    """The change history, oldest first."""
+
+    changes: list[Change]
+
+
+class StoredBackend(BackendRecord):
+    """A backend as the registry stores it. `back` has the values that return at `until`."""
+
+    name: str | None
+    labels: dict[str, str]
+    lease: int
+    back: JsonDict
+    networks: list[str] | None
+
+
+class BackendChange(TypedDict):
+    """A backend that was `added`, `changed` or `removed`, with its new state."""
+
+    upstream: str
+    key: str
+    what: str
+    fields: NotRequired[list[str]]
+    backend: NotRequired[StoredBackend]
+
+
+class LockChange(TypedDict):
+    """A lock's new holder. `owner` and `token` are null if the lock is now free."""
+
+    name: str
+    owner: str | None
+    token: int | None
+
+
+class PurgeScope(TypedDict):
+    """The conditions of a cache purge. An empty condition matches every response."""
+
+    tag: list[str]
+    host: str
+    path: str
+    route: str
+
+
+class RolloutRef(TypedDict):
+    """A rollout's identity and state."""
+
+    id: int
+    name: str
+    state: RolloutState
+
+
+class Event(Revision, total=False):
+    """One revision in the event stream. `kind` determines which optional fields are present."""
+
+    at: Required[UnixTime]
+    by: Required[Actor | None]
+    kind: Required[str]
+    upstream: Required[str]
+    changes: Required[list[BackendChange]]
+    member: str
+    locks: list[LockChange]
+    route: str
+    shares: dict[str, float]
+    client: str
+    until: UnixTime | None
+    purged: PurgeScope
+    rollout: RolloutRef

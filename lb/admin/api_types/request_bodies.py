@@ -1,0 +1,112 @@
+"""Request bodies. The handlers parse them by hand, so that each error can have a hint."""
+
+from typing import Annotated, Literal, Required, TypedDict
+
+from lb.admin.api_types.registry import BackendState
+from lb.admin.json_schema import Keywords
+from lb.config import value_types
+
+Duration = Annotated[str, Keywords(**value_types.Duration().schema())]
+Count = Annotated[int, Keywords(minimum=0)]
+
+
+class BackendSpec(TypedDict, total=False):
+    """The settings of a backend. A label whose value is null is removed."""
+
+    address: str
+    name: str
+    weight: Annotated[int, Keywords(minimum=0, maximum=1000)]
+    state: BackendState
+    backup: bool
+    labels: dict[str, str | None]
+    ttl: Annotated[Duration, "At least 5s. The backend is removed unless its lease is renewed in time."]
+
+
+class UpstreamPatch(TypedDict):
+    """Changes by backend name or address. Null removes the backend."""
+
+    backends: dict[str, BackendSpec | None]
+
+
+class Purge(TypedDict, total=False):
+    """Selects the cached responses that match all of the given fields. At least one is required."""
+
+    tag: Annotated[str | list[str], "Purge responses that the backend tagged with any of these tags."]
+    host: Annotated[str, "A host pattern as in a route: `shop.example` or `*.shop.example`."]
+    path: Annotated[str, "A path prefix (`/shop/`) or an exact path (`=/shop`)."]
+    route: str
+
+
+class Shares(TypedDict):
+    """A percentage, such as `10%`, for each upstream."""
+
+    shares: dict[str, str]
+
+
+class LockRequest(TypedDict, total=False):
+    """An `owner` and a `ttl` to acquire a lock, or the fencing `token` to renew it."""
+
+    owner: str
+    ttl: Duration
+    token: Count
+
+
+class Address(TypedDict):
+    """The cluster address of the new member."""
+
+    address: str
+
+
+class TransferRequest(TypedDict, total=False):
+    """The name of the member that should become the leader."""
+
+    to: str
+
+
+class MigrateRequest(TypedDict, total=False):
+    """The destination: a store's URL, `members` for the embedded log, or empty to undo."""
+
+    to: Required[str]
+    password: str
+
+
+class RecoverRequest(TypedDict):
+    """The names of the voters that are permanently lost."""
+
+    lost: Annotated[list[str], Keywords(minItems=1)]
+
+
+class Config(TypedDict, total=False):
+    """A config to roll out."""
+
+    config: Required[Annotated[str, "The contents of a config file."]]
+    name: Annotated[str, "The file name to show in messages."]
+    confirm_within: Annotated[Duration, "Roll back unless the rollout is confirmed within this duration."]
+
+
+class ExplainRequest(TypedDict, total=False):
+    """The request to explain. Each header is a pair of name and value."""
+
+    method: Required[str]
+    url: Required[str]
+    listener: str
+    client: str
+    headers: list[list[str]]
+
+
+class Force(TypedDict):
+    """The override for a backend. `auto` removes it."""
+
+    to: Literal["up", "down", "auto"]
+
+
+class Stop(TypedDict, total=False):
+    """How long in-flight requests may take to finish, instead of `node.drain_timeout`."""
+
+    drain: Duration
+
+
+class Token(TypedDict, total=False):
+    """An API token. It can be sent in the Authorization header instead."""
+
+    token: str
