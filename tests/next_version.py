@@ -16,7 +16,9 @@ NEXT = FEATURE_LEVEL + 1
 def next_version() -> Iterator[None]:
     """Temporarily make this program act as the next version."""
     knowing = [module for name, module in sys.modules.items() if name.startswith("lb.")]
-    changes = [patch.object(each, "LEVEL", NEXT) for each in knowing if hasattr(each, "LEVEL")]
+    changes = [
+        patch.object(each, "FEATURE_LEVEL", NEXT) for each in knowing if hasattr(each, "FEATURE_LEVEL")
+    ]
     changes += [patch.object(each, "needs_level", NEXT) for each in (AcquireLock, ReleaseLock, EndLocks)]
     for change in changes:
         change.start()

@@ -33,7 +33,6 @@ CYCLE_FILES_MAX = 2  # For example, a connection and its pool.
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
 LONG_FILES: dict[str, str] = {
-    "lb/config/schema.py": "most of it is the descriptions of config keys",
     "lb/proxy/clients/http1.py": "HTTP/1.1 with clients, both ways",
     "lb/proxy/clients/http2.py": "its memory, flood and shutdown rules share stream state",
     "lb/proxy/exchange.py": "the life of one request is read in one place",
@@ -533,8 +532,8 @@ def catches_all(handler: ast.ExceptHandler) -> bool:
     """Whether a handler catches every exception without re-raising it."""
     caught = re.findall(r"\w+", ast.unparse(handler.type)) if handler.type else ["Exception"]
     passes_on = any(isinstance(node, ast.Raise) for node in ast.walk(handler))
-    # FAILURES is an equivalent alias: everything that a plugin may raise.
-    return not passes_on and bool({"Exception", "BaseException", "FAILURES"} & set(caught))
+    # PLUGIN_ERRORS is an equivalent alias: everything that a plugin may raise.
+    return not passes_on and bool({"Exception", "BaseException", "PLUGIN_ERRORS"} & set(caught))
 
 
 def name_of(called: ast.expr) -> str:

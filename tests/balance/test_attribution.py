@@ -75,8 +75,8 @@ def test_grpc_statuses_are_classified(name: str) -> None:
     ("fact", "failures"),
     [
         ("stalled", {Failure.RESET, Failure.CLOSED, Failure.STREAM}),
-        ("strange", {Failure.TLS, Failure.STREAM}),
-        ("parted", {Failure.UNPROCESSED}),
+        ("unsupported", {Failure.TLS, Failure.STREAM}),
+        ("crossed_goaway", {Failure.UNPROCESSED}),
     ],
 )
 def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(

@@ -278,7 +278,7 @@ async def test_repeated_recovery_requests_recover_once(
         asked = asyncio.Event()
         operations = ClusterOperations(group)
         with monkeypatch.context() as patch:
-            patch.setattr(group, "peers", SimpleNamespace(meet=lambda _: None, connected={}))
+            patch.setattr(group, "peers", SimpleNamespace(set_members=lambda _: None, connected={}))
             both = [asyncio.ensure_future(operations.recover(("b",), BY)) for _ in range(2)]
             await asyncio.wait(both, timeout=0.0)
             asked.set()

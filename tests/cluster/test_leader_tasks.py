@@ -75,12 +75,12 @@ class Stage:
         self.registry = registry
         self.id = 1
         self.term, self.conf = 3, ConfState(frozenset({1}))
-        self.up_to_date = self.leads = self.decides = True
-        self.disk_trouble = ""
-        self.heard_at: dict[int, float] = {}
-        self.led_since = 0.0
+        self.is_ready_leader = self.is_leader = self.has_quorum = True
+        self.disk_problem = ""
+        self.last_contact: dict[int, float] = {}
+        self.role_changed_at = 0.0
         self.proposed: list[Command] = []
-        self.own_log = True
+        self.has_embedded_log = True
         self.looks = 0
         self.on_confirm: Callable[[], None] = lambda: None
         self.changing = asyncio.Event()
@@ -91,7 +91,7 @@ class Stage:
         self.transferee = 0
         self.on_ask: Callable[[], None] = lambda: None
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         self.on_confirm()
 
     async def ask(self) -> None:
@@ -110,12 +110,12 @@ class Stage:
         self.looks += 1
         return SimpleNamespace(peers=self.peers, transferee=self.transferee, conf=self.conf)
 
-    async def change(self, what: MemberChange, member: int, context: bytes) -> None:
+    async def change_membership(self, what: MemberChange, member: int, context: bytes) -> None:
         self.changing.set()
         await self.decided.wait()
         self.changed.append(member)
 
-    def transfer(self, to: int) -> None:
+    def transfer_leadership(self, to: int) -> None:
         self.transferred.append(to)
 
 
@@ -144,7 +144,7 @@ def test_external_store_needs_no_polling_to_promote_learners() -> None:
         for own_log in (True, False):
             stage = Stage(leased())
             learner(stage)
-            stage.own_log = own_log
+            stage.has_embedded_log = own_log
             async with leader_tasks(stage):
                 await pass_time(10.0)
             looks.append(stage.looks)
@@ -180,9 +180,9 @@ def test_drain_started_during_an_absence_does_not_restart() -> None:
         stage = Stage(leased(ttl=1e6))
         async with leader_tasks(stage) as (made, _):
             await pass_time(3.0)
-            stage.decides = False
+            stage.has_quorum = False
             await pass_time(3.0)
-            stage.decides = True
+            stage.has_quorum = True
             stage.say(made, drain(at=-9.0))  # This drain has already expired.
             await pass_time(3.0)
             assert isinstance(stage.proposed[0], EndOverrides)
@@ -246,12 +246,12 @@ async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bo
 
         def depose() -> None:
             stage.term += 2
-            stage.leads = stage.up_to_date = leads_again
+            stage.is_leader = stage.is_ready_leader = leads_again
 
         stage.on_confirm = depose
         with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lease("app", "10.0.0.1:80")
-        stage.leads = stage.up_to_date = True
+        stage.is_leader = stage.is_ready_leader = True
         with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lock("nightly", 7)
 
@@ -308,22 +308,22 @@ async def test_replacement_is_promoted_before_the_old_voter_is_removed(
     stage.registry = Registry("g", 1, members={1: OWN, **others})
     stage.peers = {n: SimpleNamespace(match=9, caught_up=True) for n in others}
     async with leader_tasks(stage, lambda: {"d": MemberReport(voter, 1)}) as (made, clock):
-        stage.heard_at = {n: clock.time() for n in others}
+        stage.last_contact = {n: clock.time() for n in others}
         await made.remove_member("c", Actor(), force=False)
     assert stage.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
 
 
 async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> None:
     stage = Stage(leased())
-    stage.up_to_date = False  # As with a disk that has hung since the election.
-    stage.disk_trouble = "is nearly full"
+    stage.is_ready_leader = False  # As with a disk that has hung since the election.
+    stage.disk_problem = "is nearly full"
     stage.conf = ConfState(frozenset({1, 2, 3}))
     others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
     stage.registry = Registry("g", 1, members={1: OWN, **others})
     stage.peers = {2: SimpleNamespace(match=9), 3: SimpleNamespace(match=5)}
     full = {"b": MemberReport(True, 1, disk_full=True), "c": MemberReport(True, 1)}
     async with leader_tasks(stage, lambda: full) as (made, clock):
-        stage.heard_at = {2: clock.time(), 3: clock.time()}
+        stage.last_contact = {2: clock.time(), 3: clock.time()}
         await until(lambda: bool(stage.transferred))
         assert stage.transferred[0] == 3
         full["c"] = MemberReport(True, 1, disk_full=True)

@@ -168,8 +168,8 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     monkeypatch.setattr(AcmeManager, "_place_order", order)
     monkeypatch.setattr(AcmeManager, "_cert_paths", lambda _: {name: ("a.pem", "a.key")})
     pair = replace(lasts(left), pem=b"# https://x/dir\n")
-    certificates: Any = SimpleNamespace(pair=lambda _: pair, is_lost=lambda _: False)
-    group: Any = SimpleNamespace(name="a", propose=propose, ask_all=no_reply)
+    certificates: Any = SimpleNamespace(served_cert=lambda _: pair, has_file_error=lambda _: False)
+    group: Any = SimpleNamespace(name="a", propose=propose, call_all_members=no_reply)
     one = AcmeManager(group, certificates, lambda: config, lambda: True, lambda: NOW)
     await one._obtain_certificate(name, AcmeAccount(SECRET.encode()))
 
@@ -177,7 +177,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
 
 
 async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
-    certificates: Any = SimpleNamespace(is_lost=lambda _: True)
+    certificates: Any = SimpleNamespace(has_file_error=lambda _: True)
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
     one._files_config, one._files_cache = config, {"a.example": ("a.pem", "a.key")}
@@ -232,7 +232,7 @@ def test_backoff_never_outlasts_the_certificate(life: int) -> None:
 
 
 async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None:
-    name, certificates = "a.example", cast(Any, SimpleNamespace(is_lost=lambda _: True))
+    name, certificates = "a.example", cast(Any, SimpleNamespace(has_file_error=lambda _: True))
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
     one._files_config, one._files_cache = config, {name: ("a.pem", "a.key")}

@@ -135,7 +135,7 @@ async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> Non
         first, second = subject(interval="1h"), subject("10.0.0.2:80", interval="1h")
 
         class Meanwhile:
-            state = verdict = Health.CHECKING
+            state = effective_state = Health.CHECKING
 
             @property
             def decided(self) -> bool:

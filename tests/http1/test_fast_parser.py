@@ -61,7 +61,7 @@ def facts(head: RequestHead) -> dict[str, object]:
     said = {name: getattr(head.fields, name) for name in names}
     asked = Conditions(head.fields.conditions)
     said |= {name: getattr(asked, name) for name in ASKED}
-    names = {"octets", "method", "target", "minor", "normal"}
+    names = {"raw", "method", "target", "minor", "normalised"}
     return said | {name: getattr(head, name) for name in names}
 
 
@@ -207,7 +207,7 @@ def compare_answers(data: bytes) -> bool:
 def facts_of_answer(head: ResponseHead) -> dict[str, object]:
     """Return all parsed values of a response."""
     said = {name: getattr(head.fields, name) for name in RESPONSE_FIELDS if name not in OURS}
-    names = {"octets", "minor", "status", "text", "verdict"}
+    names = {"raw", "minor", "status", "text", "effective_status"}
     return said | {name: getattr(head, name) for name in names}
 
 

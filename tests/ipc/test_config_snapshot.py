@@ -46,7 +46,7 @@ def whole(number: int = 1) -> ConfigSnapshot:
             "config": plans,
             "upstream/app/0": upstream_part("app", 0, "10.0.0.1:80", "10.0.0.2:80"),
             "upstream/api/0": upstream_part("api", 0, "10.0.0.3:80"),
-            "verdicts": STATUSES,
+            "health": STATUSES,
             "control/health": b"{}",
         },
     )
@@ -371,11 +371,11 @@ def test_unchanged_parts_are_reused() -> None:
     registry = Registry("r", 1, {"api": upstream_of(entry("10.0.0.1:80"))})
     first = compose(composer, config, registry)
     statuses = {"api": {"10.0.0.1:80": Health.UNHEALTHY}}
-    second = compose(composer, config, registry, verdicts=statuses)
+    second = compose(composer, config, registry, health=statuses)
     changed = {name for name in first.parts if first.parts[name] is not second.parts[name]}
     assert changed == {"verdicts"}
     resolved = {"a.example:80": ("10.0.0.5:80",)}
-    third = compose(composer, config, registry, verdicts=statuses, resolved=resolved)
+    third = compose(composer, config, registry, health=statuses, resolved=resolved)
     changed = {name for name in first.parts if second.parts[name] is not third.parts[name]}
     assert changed == {"upstream/app/0"}
 

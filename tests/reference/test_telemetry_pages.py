@@ -41,6 +41,8 @@ def test_every_outcome_has_a_description() -> None:
 
 
 def test_every_cache_result_has_a_description() -> None:
-    uses = r'(?:\.count\(exchange, |\._give\(.*?|exchange\.cache = |exchange\.cache else )"(\w+)"'
+    uses = (
+        r'(?:\.record_status\(exchange, |\._serve_entry\(.*?|exchange\.cache = |exchange\.cache else )"(\w+)"'
+    )
 
     assert set(CACHE_DESCRIPTIONS) == found_in(PROXY / "cache", uses)

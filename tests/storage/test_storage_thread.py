@@ -233,20 +233,20 @@ def test_nothing_is_acknowledged_after_an_error() -> None:
 PROGRAM = """
 import errno, sys
 from lb.storage.filesystem import RealFile, RealFileSystem
-from lb.storage.log_store import Sizes, Storage
+from lb.storage.log_store import PreallocSizes, LogStore
 from lb.storage.storage_thread import StorageThread
-from lb.storage.wal import Identity
-from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Persist
+from lb.storage.wal import LogIdentity
+from lb.raft.messages import ConfState, Entry, EntryKind, HardState, PersistRequest
 
-storage = Storage.create(
-    RealFileSystem(), sys.argv[1], Identity(bytes(16), 1), ConfState(), Sizes(8192, 8192)
+storage = LogStore.create(
+    RealFileSystem(), sys.argv[1], LogIdentity(bytes(16), 1), ConfState(), PreallocSizes(8192, 8192)
 )
 def fails(file):
     raise OSError(errno.EIO, "the disk said no")
 RealFile.sync = fails
 thread = StorageThread(storage, lambda call: call(), lambda synced: print("promised"))
 thread.start()
-thread.submit(Persist(1, HardState(1, 1, 0), (Entry(1, 1, EntryKind.NOOP),), None, True, ()))
+thread.submit(PersistRequest(1, HardState(1, 1, 0), (Entry(1, 1, EntryKind.NOOP),), None, True, ()))
 thread.close()
 print("went on")
 """

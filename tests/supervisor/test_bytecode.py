@@ -17,7 +17,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory = tmp_path / "fresh"
     directory.mkdir()
     (directory / "__init__.py").write_text("raise SystemExit\n")
-    (directory / "broken.py").write_text("this is not Python\n")
+    (directory / "broken.py").write_text("a syntax error\n")
     monkeypatch.syspath_prepend(tmp_path)
     return directory
 

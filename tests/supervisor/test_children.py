@@ -29,7 +29,7 @@ from lb.supervisor.children import (
 
 
 def kid(beat_at: float, *, welcomed: bool = True) -> Child:
-    return cast(Child, SimpleNamespace(beat_at=beat_at, welcomed=welcomed))
+    return cast(Child, SimpleNamespace(heartbeat_at=beat_at, is_initialized=welcomed))
 
 
 @pytest.mark.parametrize(

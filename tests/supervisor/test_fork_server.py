@@ -80,9 +80,9 @@ def test_child_is_executed_if_forking_fails(monkeypatch: pytest.MonkeyPatch) -> 
 def test_forked_child_flushes_output_and_runs_exit_handlers() -> None:
     text = """
 import atexit
-from lb.supervisor.fork_server import _run_and_end
+from lb.supervisor.fork_server import _run_and_exit
 atexit.register(print, "at its end")
-_run_and_end(lambda: print("on its way") or 3)
+_run_and_exit(lambda: print("on its way") or 3)
 """
     ended = subprocess.run(
         [sys.executable, "-c", text], cwd=ROOT, capture_output=True, text=True, check=False

@@ -20,7 +20,7 @@ def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
 
     def child(name: str, beat_at: float) -> Any:
         kill = lambda: killed.append(name)  # noqa: E731
-        return SimpleNamespace(name=name, pid=1, welcomed=True, beat_at=beat_at, kill=kill)
+        return SimpleNamespace(name=name, pid=1, is_initialized=True, heartbeat_at=beat_at, kill=kill)
 
     hangs, speaks = child("hangs", 100.0), child("speaks", 199.0)
     loop = SimpleNamespace(time=lambda: 200.0)

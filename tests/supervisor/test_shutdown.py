@@ -42,16 +42,16 @@ def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Shutdown]
         phase=Phase.SERVING,
         grace=0.0,
         drain=30.0,
-        program=None,
+        new_supervisor=None,
         managed=who == "managed",
-        stays=who == "stays",
+        stay_alive=who == "stays",
         predecessor_until=120.0,
-        asked_at=0.0,
+        probed_at=0.0,
         children=list,
-        workers=lambda: ["one"],
-        sockets=SimpleNamespace(listeners=list, forget=len),
+        worker_statuses=lambda: ["one"],
+        sockets=SimpleNamespace(listeners=list, close_listeners=len),
     )
-    supervisor = SimpleNamespace(stop_begins=told.append)
+    supervisor = SimpleNamespace(on_shutdown_start=told.append)
     workers = SimpleNamespace(drain=lambda: None)
     return instance, Shutdown(*cast(Any, (instance, workers, supervisor)))
 

@@ -98,7 +98,7 @@ def test_a_port_that_another_daemon_would_share_is_refused() -> None:
     bound(first, address)
     other = f"127.0.0.1:{free_port()}"
     with pytest.raises(StartError, match=f"cannot listen on {address}: another program") as told:
-        bound(second, other, address, patience=0.2)
+        bound(second, other, address, retry_s=0.2)
     assert told.value.exit_status == 7
     assert "ss -tanp" in told.value.hint
     assert second.bound == {}  # All or nothing.
@@ -117,7 +117,7 @@ def test_listener_switches_to_and_from_a_wildcard_address_in_place(order: tuple[
     sockets.close_addresses([before])
     socket.create_connection(("127.0.0.1", port), 10).close()
     with pytest.raises(StartError, match="another program is using that port"):
-        bound(ListenSockets(), after, patience=0.0)
+        bound(ListenSockets(), after, retry_s=0.0)
     sockets.close()
 
 
@@ -129,7 +129,7 @@ def test_port_conflict_hint_includes_established_connections() -> None:
     ):
         port = client.getsockname()[1]
         with pytest.raises(StartError, match="another program is using that port") as told:
-            bound(ListenSockets(), f"127.0.0.1:{port}", patience=0)
+            bound(ListenSockets(), f"127.0.0.1:{port}", retry_s=0)
     assert f"`ss -tanp 'sport = :{port}'`" in told.value.hint
 
 
@@ -153,7 +153,7 @@ def test_time_wait_connections_do_not_prevent_binding() -> None:
         assert client.recv(1) == b""
     first.close()
     second = ListenSockets()
-    bound(second, address, patience=0)
+    bound(second, address, retry_s=0)
     second.close()
 
 
@@ -216,12 +216,12 @@ def test_unix_socket_bind_error_names_the_cause(
     path.parent.mkdir()
     undo = obstacle(path)
     with pytest.raises(StartError, match=told):
-        bound(ListenSockets(), f"unix:{path}", patience=0)
+        bound(ListenSockets(), f"unix:{path}", retry_s=0)
     undo()
 
 
 def test_non_local_address_is_reported() -> None:
     for address, version in (("192.0.2.1:8080", 4), ("[2001:db8::1]:8080", 6)):
         with pytest.raises(StartError, match="does not have that address") as told:
-            bound(ListenSockets(), address, patience=0)
+            bound(ListenSockets(), address, retry_s=0)
         assert f"net.ipv{version}.ip_nonlocal_bind=1" in told.value.hint

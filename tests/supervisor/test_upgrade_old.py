@@ -56,7 +56,7 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
 
     async def work() -> int:
         ended = asyncio.get_running_loop().create_future()
-        instance = SimpleNamespace(stays=True, finish=ended.set_result)
+        instance = SimpleNamespace(stay_alive=True, set_exit_status=ended.set_result)
         upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
         upgrading._step = UpgradeStep.DONE
 
@@ -87,8 +87,8 @@ def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drain
     channel = SimpleNamespace(send=lambda _: None)
     program = SimpleNamespace(channel=channel, kill=lambda: killed.append("it"))
     about = {"loop": loop, "drain": 30.0, "upgrade": None, "controller": None}
-    instance = SimpleNamespace(program=program, **about)
-    upgrading = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(status=len))))
+    instance = SimpleNamespace(new_supervisor=program, **about)
+    upgrading = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(notify_status=len))))
     upgrading._step = step
     upgrading._fail("the new workers did not start serving")
 
@@ -103,8 +103,8 @@ async def test_trial_run_without_output_fails_the_upgrade(monkeypatch: pytest.Mo
     done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
     monkeypatch.setattr("lb.supervisor.upgrade_old._run_subprocess", lambda _: done)
     said = list[str]()
-    instance = SimpleNamespace(config_path="", program=None, upgrade=None, controller=None)
-    service = SimpleNamespace(status=said.append)
+    instance = SimpleNamespace(config_path="", new_supervisor=None, upgrade=None, controller=None)
+    service = SimpleNamespace(notify_status=said.append)
     upgrading = Upgrader(*cast(Any, (instance, None, None, service)))
     upgrading._step = UpgradeStep.PREFLIGHT
     await upgrading._run_preflight()
@@ -120,7 +120,7 @@ def test_newest_exit_status_is_known_before_its_predecessor_exits(words: list[st
 
     async def work() -> int:
         ended = asyncio.get_running_loop().create_future()
-        instance = SimpleNamespace(stays=True, finish=ended.set_result)
+        instance = SimpleNamespace(stay_alive=True, set_exit_status=ended.set_result)
         upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
         upgrading._step = UpgradeStep.DONE
         upgrading._successor = Child(

@@ -97,7 +97,7 @@ def test_freed_memory_is_reused() -> None:
     """Bodies are allocated constantly, and the kernel should not zero the same pages each time."""
     script = """
 import resource
-from lb import linux
+from lb.support import linux
 
 def faults(rounds):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -107,7 +107,7 @@ def faults(rounds):
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
 before = faults(100)
-linux.keep_freed_memory(4 << 20)
+linux.set_trim_threshold(4 << 20)
 faults(1)
 print(before, faults(100))
 """

@@ -385,9 +385,9 @@ def test_undeclared_metric_or_label_is_an_internal_error(memory: int) -> None:
     meters = MetricsWriter(memory)
     with pytest.raises(InternalError, match="lb_nothing"):
         meters.counter("lb_nothing")
-    with pytest.raises(InternalError, match="no gauge lb_requests_total"):
+    with pytest.raises(InternalError, match="no gauge metric lb_requests_total"):
         meters.gauge("lb_requests_total", **REQUESTS)
-    with pytest.raises(InternalError, match="no counter lb_connections_total"):
+    with pytest.raises(InternalError, match="no counter metric lb_connections_total"):
         meters.counter("lb_connections_total")
     with pytest.raises(InternalError, match="lacks the label 'listener'"):
         meters.counter("lb_connections_total", colour="web")

@@ -20,7 +20,7 @@ def _patience() -> Iterator[None]:
         for module in (etcd, redis, zookeeper):
             patch.setattr(module, "CALL_TIMEOUT_S", PATIENCE)
         for module in (journal_replica, raft_replica):
-            patch.setattr(module, "ANSWER_SECONDS_MAX", PATIENCE)
+            patch.setattr(module, "REQUEST_TIMEOUT_S", PATIENCE)
         patch.setattr(leader_rpc, "FORWARD_TIMEOUT_S", PATIENCE)
         yield
 
