@@ -333,7 +333,7 @@ def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
     both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
 
     assert not shared - both
-    assert {"lb.model", "lb.http1.parser", "lb.http.routing", "lb.plugin.api"} <= shared
+    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= shared
 
 
 def test_real_worker_imports_no_forbidden_module() -> None:
@@ -532,8 +532,8 @@ def catches_all(handler: ast.ExceptHandler) -> bool:
     """Whether a handler catches every exception without re-raising it."""
     caught = re.findall(r"\w+", ast.unparse(handler.type)) if handler.type else ["Exception"]
     passes_on = any(isinstance(node, ast.Raise) for node in ast.walk(handler))
-    # PLUGIN_ERRORS is an equivalent alias: everything that a plugin may raise.
-    return not passes_on and bool({"Exception", "BaseException", "PLUGIN_ERRORS"} & set(caught))
+    # PLUGIN_FAILURES is an equivalent alias: everything that a plugin may raise.
+    return not passes_on and bool({"Exception", "BaseException", "PLUGIN_FAILURES"} & set(caught))
 
 
 def name_of(called: ast.expr) -> str:

@@ -37,7 +37,7 @@ from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.errors import AccordError, OperatorError
 
-RENEW_FRACTION = 1 / 3  # The renewal interval. All four shares are fractions of the TTL.
+RENEW_FRACTION = 1 / 3  # The renewal interval. All four values are fractions of the TTL.
 SIGTERM_FRACTION = 2 / 3  # Send SIGTERM to COMMAND after this long without a renewal.
 SIGKILL_FRACTION = 0.9  # Send SIGKILL, before another owner can acquire the lock.
 RETRY_FRACTION = 1 / 20  # Retry interval after a failed renewal.

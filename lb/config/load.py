@@ -96,13 +96,7 @@ def load(
     ]
     if findings or files.problems:
         raise build_config_errors(files, findings)
-    for source in (*pages.files.values(), *plugins.sources):
-        files.add_to_digest(source)
-    digest = files.digest
-    if secrets.texts:
-        for text in secrets.texts:
-            files.add_to_digest(text.encode())
-        digest += f".{files.digest}"
+    digest = _finish_digest(files, [*pages.files.values(), *plugins.sources], list(secrets.texts))
     all_warnings = (
         *files.warnings,
         *collect_warnings(config),
@@ -149,6 +143,16 @@ def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:
     files = ConfigFiles(environ)
     files.read(path)
     return shared_digest(files.tree)
+
+
+def _finish_digest(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
+    """Return the config's digest. If there are secrets, a second part after a dot covers them too."""
+    for source in sources:
+        files.add_to_digest(source)
+    public = files.digest
+    for text in secrets:
+        files.add_to_digest(text.encode())
+    return f"{public}.{files.digest}" if secrets else public
 
 
 def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedRollout | None:

@@ -87,7 +87,7 @@ def test_callers_share_a_response_until_something_changes(
         return written(self, *args)  # type: ignore[arg-type]
 
     monkeypatch.setattr(OverviewHandlers, "_render_overview", counted)
-    for name in ("CACHE_TTL_S", "SLOW_BUILD_S"):
+    for name in ("FRESH_S", "SLOW_BUILD_S"):
         monkeypatch.setattr(f"lb.admin.overview.{name}", 60.0)
 
     first = office.get("/v1/overview").body

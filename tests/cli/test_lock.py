@@ -33,8 +33,8 @@ def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHar
 @pytest.fixture
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the intervals derived from the TTL, so that tests need not wait."""
-    for name, share in (("RENEW_FRACTION", 0.01), ("AGAIN", 0.01), ("TERM", 0.1), ("KILL", 0.15)):
-        monkeypatch.setattr(lock, f"{name}_SHARE", share)
+    for name, share in (("RENEW", 0.01), ("RETRY", 0.01), ("SIGTERM", 0.1), ("SIGKILL", 0.15)):
+        monkeypatch.setattr(lock, f"{name}_FRACTION", share)
     monkeypatch.setattr(lock, "POLL_INTERVAL_S", 0.02)
 
 

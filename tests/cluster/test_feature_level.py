@@ -27,7 +27,7 @@ class Newcomer:
         self.registry = Registry("g")
         self.proposed: list[Command] = []
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         members = {n: Member(n, name, "", True, STAMP) for n, name in enumerate("abc", 1)}
         self.registry = Registry("g", 1, members=members)
 
@@ -42,7 +42,7 @@ def others_of(replica: Newcomer, say: Callable[[], int] = lambda: FEATURE_LEVEL)
         async def poll_members(self) -> None:
             self.reports["b"]["level"] = say()
 
-    group = SimpleNamespace(name="c", member=lambda: replica, wall=lambda: 1.0)
+    group = SimpleNamespace(name="c", require_replica=lambda: replica, wall=lambda: 1.0)
     return Others(cast(ClusterMember, group))
 
 

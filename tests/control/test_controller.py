@@ -42,7 +42,7 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
     controller._targets = ProbeTargets()
-    controller._prober = SimpleNamespace(update=update, health={})
+    controller._prober = SimpleNamespace(update=update, verdicts={})
     controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
     controller._admins = SimpleNamespace(current=())
     controller._overrides = BackendOverrides(lambda: None)

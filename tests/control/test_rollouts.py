@@ -25,10 +25,10 @@ class Group:
         self.registry, _ = apply(Registry("0" * 32), offer)
         self.on_change: Callable[[Registry], None] = lambda _: None
 
-    def member(self) -> Group:
+    def require_replica(self) -> Group:
         return self
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         """Do nothing: this member is always up to date."""
 
     async def propose(self, command: Command) -> Reply:
@@ -43,13 +43,13 @@ class Reloader:
     def __init__(self, folder: Path) -> None:
         node = SimpleNamespace(data_dir=str(folder))
         loaded = SimpleNamespace(config=SimpleNamespace(node=node), rollout=None)
-        self.in_force = SimpleNamespace(loaded=loaded, generation=1)
+        self.active = SimpleNamespace(loaded=loaded, generation=1)
         self.letting_go = asyncio.Event()
 
-    async def hold(self, _: object) -> list[str]:
+    async def bind_sockets(self, _: object) -> list[str]:
         return [":80"]
 
-    async def let_go(self, _: object) -> None:
+    async def release_sockets(self, _: object) -> None:
         self.letting_go.set()
         await asyncio.get_running_loop().create_future()
 

@@ -78,7 +78,7 @@ class Client:
         self.authority = b"a.example"
         self.corked = False  # suppresses writes, e.g. in the middle of a frame
         self._acknowledges = acknowledges
-        # Avoid the settings by which the proxy recognises `h2`; see `test_goodbyes`.
+        # Avoid the settings by which the proxy recognises `h2`; see `test_goaway`.
         self.h2.local_settings = Settings(client=True, initial_values={SettingCodes.HEADER_TABLE_SIZE: 4095})
         self.h2.initiate_connection()
         self.flush()

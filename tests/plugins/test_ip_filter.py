@@ -70,7 +70,7 @@ def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, 
     expected = not max(holding)[1] if holding else otherwise
 
     spans = [module.cidr_to_span(str(net), allowed) for net, allowed in rules]
-    starts, statuses = module.flatten_spans(spans, otherwise=otherwise)
+    starts, statuses = module.flatten_spans(spans, default=otherwise)
     assert starts == sorted(set(starts))
     found = statuses[sum(start <= int(address) for start in starts) - 1]
 

@@ -1,7 +1,7 @@
 """
 Backend leases: the effect of `ttl`, and the guard against mass expiry.
 
-These tests use only `apply` and the times in commands. `test_clocks` covers the leader's timers.
+These tests use only `apply` and the times in commands. `test_timers` covers the leader's timers.
 """
 
 from __future__ import annotations

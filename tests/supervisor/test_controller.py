@@ -18,13 +18,13 @@ from lb.supervisor.state import Phase
 async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[str]) -> None:
     """Otherwise systemd would wait for the reload forever and start no other."""
     told = list[str]()
-    supervisor = SimpleNamespace(notify_reloading=lambda: None, notify_reloaded=told.append)
+    supervisor = SimpleNamespace(on_reload_start=lambda: None, on_reload_end=told.append)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
     instance = SimpleNamespace(phase=phase, controller=None, controller_standby=False, loop=loop)
     control = ControllerManager(*cast(Any, (instance, None, supervisor)))
     end = "exited with status 1"
     child: Any = SimpleNamespace(
-        name="the controller", pid=1, notify_status=1, started=0.0, describe_exit=lambda: end
+        name="the controller", pid=1, status=1, started=0.0, describe_exit=lambda: end
     )
 
     control._on_reload_start(child, {}, [])
@@ -45,9 +45,9 @@ async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
     control = ControllerManager(*cast(Any, (instance, None, supervisor)))
     status = EXIT_DISK_FAILED
     child: Any = SimpleNamespace(
-        name="the controller", pid=1, notify_status=status, started=0.0, describe_exit=lambda: "failed"
+        name="the controller", pid=1, status=status, started=0.0, describe_exit=lambda: "failed"
     )
-    supervisor.notify_reloaded = lambda _: None
+    supervisor.on_reload_end = lambda _: None
 
     control._on_exit(child)
     assert control.disk_failed

@@ -48,8 +48,8 @@ def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Shutdown]
         predecessor_until=120.0,
         probed_at=0.0,
         children=list,
-        worker_statuses=lambda: ["one"],
-        sockets=SimpleNamespace(listeners=list, close_listeners=len),
+        workers=lambda: ["one"],
+        sockets=SimpleNamespace(listeners=list, close_addresses=len),
     )
     supervisor = SimpleNamespace(on_shutdown_start=told.append)
     workers = SimpleNamespace(drain=lambda: None)

@@ -40,7 +40,7 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
     instance = SimpleNamespace(loop=loop, phase=Phase.TAKING_OVER, sockets=SimpleNamespace())
     instance.predecessor_until = None
     stopping = SimpleNamespace(stop_now=lambda: said.append("stop now"))
-    upgrading = SimpleNamespace(done=False)
+    upgrading = SimpleNamespace(is_done=False)
     old, new = make_channel()
     with closing(old):
         parts = (instance, None, None, stopping, upgrading)
@@ -58,11 +58,11 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     left = list[int]()
     instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4))
     instance.slots, instance.predecessor_until = [None] * 4, None
-    stopping = SimpleNamespace(leave=left.append)
+    stopping = SimpleNamespace(drain_for_handover=left.append)
     control = SimpleNamespace(hand_over=lambda *_: None)
     old, new = make_channel()
     with closing(old):
-        upgrading = SimpleNamespace(done=False)
+        upgrading = SimpleNamespace(is_done=False)
         parts = (instance, None, control, stopping, upgrading)
         taking = Takeover(new.detach(), *cast(Any, parts))
         send_fds(old, [b'{"kind":"metrics","state":"current"}'], [old.fileno()] * 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from lb.supervisor.worker_statuses import WorkerManager
+from lb.supervisor.workers import WorkerManager
 
 
 def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
@@ -13,12 +13,12 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
     channel = SimpleNamespace(send=lambda kind, *_, **__: told.append(kind))
     worker = SimpleNamespace(channel=channel, is_initialized=True, is_serving=True)
     slots = [
-        SimpleNamespace(number=0, worker=worker, is_serving=worker, borrower=None, lend_timer=None),
-        SimpleNamespace(number=1, worker=None, is_serving=None, borrower=None, lend_timer=None),
+        SimpleNamespace(number=0, worker=worker, serving=worker, borrower=None, lend_timer=None),
+        SimpleNamespace(number=1, worker=None, serving=None, borrower=None, lend_timer=None),
     ]
     held = SimpleNamespace(shared=False, of=lambda _: SimpleNamespace(fileno=lambda: 0))
     sockets = SimpleNamespace(bound={":80": held}, listeners=lambda: [":80"])
-    instance = SimpleNamespace(slots=slots, sockets=sockets, worker_statuses=lambda: [worker])
+    instance = SimpleNamespace(slots=slots, sockets=sockets, workers=lambda: [worker])
     supervisor = SimpleNamespace(send_worker_states=lambda: None)
 
     WorkerManager(cast(Any, instance), cast(Any, supervisor)).close_accept_queues(range(1, 2))

@@ -1,7 +1,7 @@
 """
 A header or path made of thousands of tiny items costs about as much as an ordinary one of its size.
 
-`test_costs.py` checks that cost grows linearly. These tests check the constant factor, and what
+`test_parsing_cost.py` checks that cost grows linearly. These tests check the constant factor, and what
 happens at the limits that keep it small.
 """
 

@@ -45,7 +45,7 @@ ELSEWHERE = {
     28: ("wire.test_forward.test_absolute_form_decides_the_host",),
     32: ("wire.test_forward.test_early_response_reaches_a_sending_client",),
     34: (
-        "wire.test_pathologies.test_408_on_an_idle_connection_is_ignored",
+        "wire.test_edge_cases.test_408_on_an_idle_connection_is_ignored",
         "wire.test_forward.test_pipelined_requests_get_responses_in_order",
     ),
     35: ("wire.test_tunnel.test_bytes_flow_both_ways_after_an_upgrade",),

@@ -2,7 +2,7 @@
 Requirements of RFC 9110 and RFC 9112 for an intermediary that forwards responses.
 
 Responses are validated as strictly as requests, and a connection in an uncertain state is never
-reused. Test names are numbered as in `test_duties_requests`.
+reused. Test names are numbered as in `test_rfc_requests`.
 """
 
 from __future__ import annotations
