@@ -40,7 +40,7 @@ def test_manager_is_detected_from_the_environment(
 def test_manager_is_detected_from_the_parent_process_name(tmp_path: Path, name: str, watched: bool) -> None:
     # This is set by a process other than the parent.
     said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
-    ask = f"from lb.supervisor.systemd import is_under_process_manager; print(is_under_process_manager({said_by_podman}))"
+    ask = f"from lb.supervisor import systemd; print(systemd.is_under_process_manager({said_by_podman}))"
     parent = tmp_path / name
     parent.write_text(f"#!/bin/sh\n'{sys.executable}' -c '{ask}'\nexit\n")
     parent.chmod(0o755)

@@ -13,8 +13,8 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
     channel = SimpleNamespace(send=lambda kind, *_, **__: told.append(kind))
     worker = SimpleNamespace(channel=channel, is_initialized=True, is_serving=True)
     slots = [
-        SimpleNamespace(number=0, worker=worker, serving=worker, borrower=None, lend_timer=None),
-        SimpleNamespace(number=1, worker=None, serving=None, borrower=None, lend_timer=None),
+        SimpleNamespace(number=0, worker=worker, serving_worker=worker, borrower=None, lend_timer=None),
+        SimpleNamespace(number=1, worker=None, serving_worker=None, borrower=None, lend_timer=None),
     ]
     held = SimpleNamespace(shared=False, of=lambda _: SimpleNamespace(fileno=lambda: 0))
     sockets = SimpleNamespace(bound={":80": held}, listeners=lambda: [":80"])
