@@ -332,7 +332,7 @@ def changed(one: Daemon, module: str, *, old: str = "", new: str) -> Iterator[li
 
 def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
     one = lasting
-    with changed(one, "control/controller.py", new="this is not Python\n") as before:
+    with changed(one, "control/controller.py", new="a syntax error\n") as before:
         said = lb(one, "upgrade")
         assert said.status == 5
         assert "cannot start the installed version: SyntaxError: invalid syntax" in said.err
@@ -346,7 +346,7 @@ def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
 @pytest.mark.parametrize(
     ("module", "old", "new"),
     [
-        ("proxy/worker.py", "        metrics, edition, tables = fds\n", "        sys.exit(3)\n"),
+        ("proxy/worker.py", "        metrics, snapshot, tables = fds\n", "        sys.exit(3)\n"),
         ("control/__main__.py", '    daemon_log.start("controller")\n', "    sys.exit(3)\n"),
         ("cli/run.py", "    refuse_mixtures(", "    ctx.exit(3)\n    refuse_mixtures("),
     ],

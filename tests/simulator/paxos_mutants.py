@@ -100,7 +100,7 @@ PAXOS_MUTANTS = (
             (
                 f"{CAMPAIGN}.tally_votes",
                 "tally_votes(votes, self._voters)",
-                "tally_votes(votes, self._state.members._steps[0][1].voters)",
+                "tally_votes(votes, self._state.members._history[0][1].voters)",
             ),
         ),
         first=LAGGING_SEEDS[30],
