@@ -40,9 +40,7 @@ class CacheHandlers:
         self._instance = instance
         self._writes = writes
 
-    @Operation(
-        "POST", "/v1/cache/purges", Permission.WRITE, body="Purge", params="local note wait Idempotency-Key"
-    )
+    @Operation("POST", "/v1/cache/purges", Permission.WRITE, body="Purge", params="local note wait key")
     async def purge(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Purge the cached responses that match all of the given conditions."""
         body = only_fields(await read_json_body(request), *PURGE_FIELDS)

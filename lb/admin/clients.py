@@ -75,7 +75,7 @@ class BlockHandlers:
     def __init__(self, writes: WriteHandlers) -> None:
         self._writes = writes
 
-    @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait Idempotency-Key")
+    @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Block a client temporarily: all instances return 403 for its requests."""
         duration = parse_seconds(request.query.get("for"), "for")
@@ -87,7 +87,7 @@ class BlockHandlers:
             )
         return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
 
-    @Operation("DELETE", "/v1/clients/{client}/block", Permission.WRITE, params="note wait Idempotency-Key")
+    @Operation("DELETE", "/v1/clients/{client}/block", Permission.WRITE, params="note wait key")
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Unblock a client."""
         return await self._propose_block(request, 0.0)

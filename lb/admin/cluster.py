@@ -68,7 +68,7 @@ class ClusterHandlers:
         address = parse_value(MemberAddress(), body.get("address"), "address")
         return await self._run_action(self._instance.cluster.add_member(name, address, self._actor(request)))
 
-    @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force:member note")
+    @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
     async def delete_member(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Remove a member from the cluster permanently."""
         name = _parse_member_name(request.match_info["name"])
@@ -166,9 +166,7 @@ class ClusterHandlers:
         named = f'attachment; filename="registry-{content["revision"]}.json"'
         return respond(cast("api.Backup", content), Content_Disposition=named)
 
-    @Operation(
-        "POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait Idempotency-Key"
-    )
+    @Operation("POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait key")
     async def restore(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, and bump the revision."""
         content = await read_json_body(request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S)

@@ -238,7 +238,7 @@ class EventHandlers:
             for watcher in self.watchers:
                 watcher.notify()
 
-    @Operation("GET", "/v1/events", Permission.READ, media=EVENTS, params="from Last-Event-ID")
+    @Operation("GET", "/v1/events", Permission.READ, media=EVENTS, params="from last_event")
     async def get(self, request: web.Request) -> Annotated[web.StreamResponse, api.Event]:
         """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
         if len(self.watchers) >= WATCHERS_MAX:

@@ -100,7 +100,7 @@ class LockHandlers:
         "/v1/locks/{name}",
         Permission.WRITE,
         body="LockRequest",
-        params="wait:lock note Idempotency-Key",
+        params="wait_lock note key",
         statuses="200 201",
     )
     async def put(self, request: web.Request) -> JsonResponse[api.Lock]:
@@ -149,7 +149,7 @@ class LockHandlers:
             await self._instance.cluster.renew_lock(command.lock, lock.token)
         return lock
 
-    @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note Idempotency-Key")
+    @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note key")
     async def delete(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Release a lock."""
         _reject_reserved(request.match_info["name"])
@@ -162,7 +162,7 @@ class LockHandlers:
             )
         return await self._release(request, token=parse_fencing_token(request.query["token"]))
 
-    @Operation("POST", "/v1/locks/{name}/break", Permission.ADMIN, params="note Idempotency-Key")
+    @Operation("POST", "/v1/locks/{name}/break", Permission.ADMIN, params="note key")
     async def break_(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Release a lock by force, regardless of its holder."""
         await read_json_body(request)

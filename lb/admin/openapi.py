@@ -62,7 +62,7 @@ def _operation_object(op: Operation, schemas: JsonDict) -> JsonDict:
         "summary": op.summary,
         "parameters": [
             *(_parameter_object(key, "path") for key in re.findall(r"{(\w+)}", op.path)),
-            *(_parameter_object(key, "header" if key[0].isupper() else "query") for key in op.params.split()),
+            *(_parameter_object(key, "query") for key in op.params.split()),
         ],
         "responses": {
             **{status: _response_object(op, status, schemas) for status in op.statuses.split()},
@@ -90,16 +90,19 @@ def _response_object(op: Operation, status: str, schemas: JsonDict) -> JsonDict:
 
 
 def _parameter_object(key: str, location: str) -> JsonDict:
+    if key in HEADERS:
+        name, description = HEADERS[key]
+        return {"name": name, "in": "header", "description": description, "schema": SCALARS[str]}
     hint, description = PARAMETERS[location][key]
-    described = {"name": key.partition(":")[0], "in": location, "description": description}
+    described = {"name": re.sub("_(member|lock)$", "", key), "in": location, "description": description}
     return described | {"required": location == "path", "schema": schema_for(hint, {})}
 
 
 Name = Annotated[str, Keywords(pattern=f"^{NAME.pattern}$")]
 NonEmpty = Annotated[str, Keywords(minLength=1)]
 Limit = Annotated[Count, Keywords(maximum=100_000)]
-# The type and description of each parameter, by location and name. If a name has several meanings,
-# a suffix after a colon tells them apart.
+# The type and description of each parameter, by location and name. The suffixes `_member` and `_lock`
+# mark a second meaning of a name.
 PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
     "path": {
         "upstream": (Name, "The upstream's name."),
@@ -110,13 +113,13 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
     },
     "query": {
         "force": (bool, "Apply the change even if it leaves too few active backends."),
-        "force:member": (bool, "Remove the member even if the remaining voters would have no quorum."),
+        "force_member": (bool, "Remove the member even if the remaining voters would have no quorum."),
         "for": (Duration, "Revert the change automatically after this duration, such as `30m`."),
         "local": (bool, "Purge on this instance only. This works without a quorum."),
         "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),
         "note": (str, "A reason for the change, which is recorded with it."),
         "wait": (Literal["all"], "Wait until every live member has applied the change; see `behind`."),
-        "wait:lock": (Duration, "How long to wait for the lock if it is held, such as `30s`."),
+        "wait_lock": (Duration, "How long to wait for the lock if it is held, such as `30s`."),
         "token": (Count, "The fencing token that was returned when the lock was acquired."),
         "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),
         "view": (Literal["cluster"], "Return `members`, with each member's view or its error."),
@@ -128,12 +131,13 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "dry_run": (bool, "Report what would change, without applying it."),
         "undo": (bool, "Revert to the previously active config, ignoring the config file."),
     },
-    "header": {
-        "Last-Event-ID": (str, "The last revision that the client received. Takes precedence over `from`."),
-        "If-Match": (str, "Apply the change only if the revision matches this ETag; otherwise return 412."),
-        "If-None-Match": (str, "With `*`, only create the backend; return 412 if it already exists."),
-        "Idempotency-Key": (str, "A unique key for safe retries: a write with this key is applied once."),
-    },
+}
+# The name and description of each request header, by its key in `Operation.params`.
+HEADERS = {
+    "last_event": ("Last-Event-ID", "The last revision that the client received. It overrides `from`."),
+    "if_match": ("If-Match", "Apply the change only if the revision matches this ETag; otherwise, 412."),
+    "if_none_match": ("If-None-Match", "With `*`, only create the backend; return 412 if it exists."),
+    "key": ("Idempotency-Key", "A unique key for safe retries: a write with this key is applied once."),
 }
 SECURITY_SCHEMES: JsonDict = {
     "token": {"type": "http", "scheme": "bearer", "description": "Required if `admin.tokens` is set."},

@@ -23,7 +23,7 @@ BACKEND: Final = UPSTREAM + "/backends/{backend}"
 FILES: Final = "/{file}"  # The dashboard's static files.
 PURGE: Final = "PURGE"  # A non-standard method that applications commonly send to HTTP caches.
 READ_PARAMS: Final = "consistent view"  # Parameters common to registry reads and, below, writes.
-WRITE_PARAMS: Final = "force note wait If-Match Idempotency-Key"
+WRITE_PARAMS: Final = "force note wait if_match key"
 EVENTS: Final = "text/event-stream"
 
 
@@ -74,10 +74,9 @@ class Operation:
     """
     One HTTP method on one path, used as a decorator on its handler.
 
-    `body` names a type in `api_types`. `params` is a space-separated list of query parameters
-    and headers from `openapi.PARAMETERS`.
-    `returns` is the source text of the handler's return annotation, which
-    names the response type as `api.NAME`.
+    `body` names a type in `api_types`. `params` is a space-separated list of keys of
+    `openapi.PARAMETERS` and `openapi.HEADERS`. `returns` is the source text of the handler's return
+    annotation, which names the response type as `api.NAME`.
     """
 
     method: str

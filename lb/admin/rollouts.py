@@ -73,12 +73,7 @@ class RolloutHandlers:
         return respond(await self._rollout_with_members(self._require_rollout(request)))
 
     @Operation(
-        "POST",
-        "/v1/rollouts",
-        Permission.ADMIN,
-        body="Config",
-        params="force note Idempotency-Key",
-        statuses="201",
+        "POST", "/v1/rollouts", Permission.ADMIN, body="Config", params="force note key", statuses="201"
     )
     async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll out a config to all instances; it is applied on all of them or on none."""
@@ -113,17 +108,17 @@ class RolloutHandlers:
         data = await self._rollout_with_members(rollout, APPLY_TIMEOUT_S)
         return respond({**data, "left_out": own}, 201)
 
-    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note Idempotency-Key")
+    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note key")
     async def confirm(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Confirm a rollout, so that it is not rolled back automatically."""
         return await self._end_rollout(request, "confirm")
 
-    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note Idempotency-Key")
+    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note key")
     async def roll_back(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll back to the previous config, or cancel a rollout that is still in voting."""
         return await self._end_rollout(request, "rollback")
 
-    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note Idempotency-Key")
+    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note key")
     async def detach(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Detach from a rollout: each instance uses its own config file from its next reload."""
         return await self._end_rollout(request, "release")  # The stored name of this action.

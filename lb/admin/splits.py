@@ -28,13 +28,7 @@ class SplitHandlers:
         rows = [each for name in names if (each := self._split_dict(name))["shares"]]
         return respond({"revision": self._instance.store.registry.revision, "splits": rows})
 
-    @Operation(
-        "PUT",
-        "/v1/splits/{name}",
-        Permission.WRITE,
-        body="Shares",
-        params="note wait If-Match Idempotency-Key",
-    )
+    @Operation("PUT", "/v1/splits/{name}", Permission.WRITE, body="Shares", params="note wait if_match key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Split a route's traffic between upstreams."""
         route = self._require_route(request)
@@ -58,7 +52,7 @@ class SplitHandlers:
             request, route, tuple((name, parse_value(Percentage(), shares[name])) for name in order)
         )
 
-    @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait If-Match Idempotency-Key")
+    @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait if_match key")
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
         name = request.match_info["name"]

@@ -92,7 +92,7 @@ class WriteHandlers:
         Permission.REGISTER,
         body="BackendSpec",
         body_required=False,
-        params=f"{WRITE_PARAMS} If-None-Match",
+        params=f"{WRITE_PARAMS} if_none_match",
         statuses="200 201",
     )
     async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
