@@ -497,6 +497,37 @@ def test_every_queue_has_a_named_limit() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+# For each mechanism: a pattern that betrays an implementation, and the files that may contain it.
+MECHANISMS: dict[str, tuple[str, set[str]]] = {
+    "lb.support.log_throttle": (r"(logged|warned|next_log|next_warning)_at\b", set()),
+    "lb.support.host_port": (
+        r"""(host|address|endpoint|authority)\b.*\.r(partition|split)\(["']:["']""",
+        # Plugins are examples to copy, and this one keeps the brackets of an IPv6 address.
+        {"lb/support/host_port.py", "plugins/redirect.py"},
+    ),
+    "lb.support.duration": (r"ms\|s\|m\|h\|d\)\"", {"lb/support/duration.py"}),
+    "lb.support.file_stamp": (r"st_[mc]time_ns", {"lb/support/file_stamp.py"}),
+    "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
+    "lb.errors.ExistsError": (r"class ExistsError", {"lb/errors.py"}),
+    "lb.http2.sender.PREFACE": (r'b"PRI \* HTTP', {"lb/http2/sender.py"}),
+}
+
+
+@pytest.mark.parametrize("shared", MECHANISMS)
+def test_each_mechanism_is_implemented_once(shared: str) -> None:
+    pattern, expected = MECHANISMS[shared]
+
+    found = {source.path for source in sources("lb") + sources("plugins") if re.search(pattern, source.text)}
+
+    assert found == expected, f"use {shared} instead of writing another"
+
+
+def test_tests_share_one_polling_helper() -> None:
+    helper = re.compile(r"^(async )?def (wait_|async_)?until\(", re.MULTILINE)
+
+    assert [source.path for source in sources("tests") if helper.search(source.text)] == ["tests/waiting.py"]
+
+
 def test_the_files_of_the_architecture_page_exist() -> None:
     blocks = re.findall(r"^```files\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
 

@@ -14,6 +14,7 @@ from admin_harness import AdminHarness, AdminResponse
 from lb.registry import AcquireLock, Actor, EndLocks
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.locks import acme_lock_name
+from waiting import until
 
 LOCK = "/v1/locks/nightly"
 PATIENCE = 60.0
@@ -59,15 +60,6 @@ class Waiter:
 def waiting(office: AdminHarness) -> list[str]:
     lock = office.instance.store.registry.locks.get("nightly")
     return [each.owner for each in lock.waiting] if lock else []
-
-
-def until(condition: Any) -> None:
-    pause = threading.Event()
-    for _ in range(int(PATIENCE / 0.01)):
-        if condition():
-            return
-        pause.wait(0.01)
-    raise AssertionError("it never came to that")
 
 
 def test_acme_lock_cannot_be_acquired_through_the_api(office: AdminHarness) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
+from math import inf
 
 import pytest
 
@@ -21,6 +23,7 @@ from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
 from lb.registry import Actor, ApplyFile, encode_member
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
+from waiting import async_until
 
 BY = Actor(member="a", source="api")
 PATIENCE = 60.0
@@ -76,9 +79,7 @@ def said(store: Store) -> set[ItemKind]:
     return {item.kind for entry in store.entries for item in decode_batch(entry.data).items}
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await pass_time(0.001)
+until = partial(async_until, timeout_s=inf, step_s=0.001)  # Virtual time passes only during a sleep.
 
 
 @asynccontextmanager

@@ -13,7 +13,6 @@ from typing import Any, cast
 import pytest
 from next_version import NEXT, next_version
 
-from cluster.test_raft_replica import until
 from lb.cluster.leader_tasks import LeaderTasks, MemberReport
 from lb.cluster.proposals import NoQuorum
 from lb.cluster.raft_replica import RaftReplica
@@ -42,6 +41,7 @@ from lb.registry import (
     apply,
 )
 from simulator.virtual_loop import pass_time, run_virtually
+from waiting import async_until
 
 BY = Actor(member="a", source="api")
 STAMP = ChangeStamp(Actor(), 1, 0.0)
@@ -241,7 +241,7 @@ async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bo
     """This holds even if this member leads again: the leader in between never saw the renewal."""
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, _):
-        await until(lambda: bool(made._timers.term))
+        await async_until(lambda: bool(made._timers.term))
         assert await made.renew_lease("app", "10.0.0.1:80")
 
         def depose() -> None:
@@ -261,19 +261,19 @@ async def test_pending_membership_change_does_not_delay_leases() -> None:
     learner(stage)
     async with leader_tasks(stage, lambda: {"b": MemberReport(True, 1)}):
         await stage.changing.wait()  # The change never commits.
-        await until(lambda: bool(stage.proposed))
+        await async_until(lambda: bool(stage.proposed))
         assert isinstance(stage.proposed[0], ExpireLeases)
 
 
 async def test_leader_pause_does_not_expire_leases() -> None:
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, clock):
-        await until(lambda: bool(made._timers.term))
+        await async_until(lambda: bool(made._timers.term))
         [due] = made._timers._leases.deadlines.values()
 
         clock.ahead += due + 2.0 - clock.time()
 
-        await until(lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed))
+        await async_until(lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed))
         assert not stage.proposed
 
 
@@ -324,7 +324,7 @@ async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> N
     full = {"b": MemberReport(True, 1, disk_full=True), "c": MemberReport(True, 1)}
     async with leader_tasks(stage, lambda: full) as (made, clock):
         stage.last_contact = {2: clock.time(), 3: clock.time()}
-        await until(lambda: bool(stage.transferred))
+        await async_until(lambda: bool(stage.transferred))
         assert stage.transferred[0] == 3
         full["c"] = MemberReport(True, 1, disk_full=True)
         assert made.pick_successor(healthy_disk=True) is None
@@ -349,9 +349,9 @@ async def test_lock_released_on_another_member_is_not_renewed() -> None:
 async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None:
     stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
     async with leader_tasks(stage) as (made, clock):
-        await until(
+        await async_until(
             lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
         )
         assert not stage.proposed
         stage.registry = replace(stage.registry, moved="")
-        await until(lambda: bool(stage.proposed))
+        await async_until(lambda: bool(stage.proposed))

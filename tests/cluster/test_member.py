@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -49,14 +49,9 @@ from lb.registry import (
     Restore,
 )
 from lb.support.tasks import RestartingTasks
+from waiting import async_until
 
 BY = Actor(member="a", source="api")
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll a condition that has no notification; `run` applies the timeout."""
-    while not condition():  # noqa: ASYNC110  # Whatever it is waits for the loop.
-        await asyncio.sleep(0)
 
 
 @asynccontextmanager
@@ -84,7 +79,7 @@ async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path
         group.subscribe(seen.append)
         await group.propose(file("10.0.0.1:80"))
         async with asyncio.timeout(10):
-            await until(lambda: bool(seen))
+            await async_until(lambda: bool(seen))
         assert seen[-1].upstreams.keys() == {"app"}
         assert mistakes
 
@@ -156,7 +151,7 @@ async def test_restart_without_a_quorum_is_logged(
     monkeypatch.setattr(leader_logging, "LEADERLESS_S", 0.05)
     IdentityFiles(tmp_path).create_empty_log(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
     async with alone(tmp_path):
-        await until(lambda: "has had no leader" in caplog.text)
+        await async_until(lambda: "has had no leader" in caplog.text)
 
 
 async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
@@ -457,7 +452,7 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
         group.apply_config()
         await turns()
     Leaving.closed.set()
-    await until(lambda: group.bootstrap in looked)
+    await async_until(lambda: group.bootstrap in looked)
     await turns()
     await group.close()
     assert looked.count(cast("StoreBootstrap", group.bootstrap)) == 1
@@ -483,7 +478,7 @@ async def test_serving_instance_waits_for_unreadable_certificates(
     assert "a.key" in group.transport_error
     assert group.peers is None
     (tmp_path / "away").rename(files.key)
-    await until(lambda: group.peers is not None and not group.transport_error)
+    await async_until(lambda: group.peers is not None and not group.transport_error)
     await group.close()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -28,15 +28,10 @@ from lb.registry import (
     encode_member,
     state_hash,
 )
+from waiting import async_until
 
 GROUP = "0123456789abcdef" * 2
 SECONDS_MAX = 30.0
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110  # Whatever it is waits for the loop.
-            await asyncio.sleep(0)
 
 
 class Wires:
@@ -101,7 +96,7 @@ class Box:
         """Bootstrap a single-member cluster, and wait until it has a leader."""
         self.found()
         replica = self.start()
-        await until(lambda: replica.is_ready_leader)
+        await async_until(lambda: replica.is_ready_leader)
         return replica
 
     async def stop(self) -> None:
@@ -142,7 +137,7 @@ async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
             box.join()
             box.start()
             await first.change_membership(MemberChange.ADD_LEARNER, box.member, context)
-            await until(partial(caught_up, first, box.member))
+            await async_until(partial(caught_up, first, box.member))
             await first.change_membership(MemberChange.PROMOTE, box.member, context)
         yield boxes
     finally:
@@ -162,7 +157,7 @@ async def test_single_member_leads_immediately_and_persists_its_writes(tmp_path:
     await box.stop()
 
     again = box.start()
-    await until(lambda: again.is_ready_leader)
+    await async_until(lambda: again.is_ready_leader)
 
     assert backends(again) == {"10.0.0.1:80", "10.0.0.2:80"}
     assert state_hash(again.registry) == before
@@ -178,7 +173,7 @@ async def test_a_write_on_any_member_is_applied_on_all(tmp_path: Path) -> None:
         for number, box in enumerate(boxes):
             reply = await box.replica.propose(put(f"10.0.1.{number}:80"))
             assert reply.revision == box.replica.registry.revision
-        await until(lambda: all(len(backends(box.replica)) == 4 for box in boxes))
+        await async_until(lambda: all(len(backends(box.replica)) == 4 for box in boxes))
         assert len({state_hash(box.replica.registry) for box in boxes}) == 1
         names = [member.name for member in boxes[2].replica.registry.members.values()]
         assert names == ["1", "2", "3"]
@@ -191,7 +186,7 @@ async def test_writes_continue_after_the_leader_is_lost(tmp_path: Path) -> None:
 
         await boxes[1].replica.propose(put("10.0.0.2:80"))
 
-        await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
+        await async_until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
 
 
 async def test_write_without_a_quorum_is_rejected_and_never_applied(tmp_path: Path) -> None:
@@ -237,7 +232,7 @@ async def test_repeated_idempotency_key_is_applied_once(tmp_path: Path) -> None:
 async def test_leadership_is_transferred_cleanly(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         boxes[0].replica.transfer_leadership(2)
-        await until(lambda: boxes[1].replica.is_ready_leader)
+        await async_until(lambda: boxes[1].replica.is_ready_leader)
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         assert not boxes[0].replica.is_leader
 
@@ -253,7 +248,7 @@ async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
         await boxes[0].replica.propose(put("10.0.0.2:80"))
 
         assert boxes[0].replica.status().transferee == NO_MEMBER
-        await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
+        await async_until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
 
 
 async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> None:
@@ -265,7 +260,7 @@ async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> N
         await boxes[0].replica.change_membership(
             MemberChange.ADD_LEARNER, 9, encode_member("9", "", Actor(), 1.0)
         )
-        await until(lambda: backends(late.replica) == {"10.0.0.1:80"})
+        await async_until(lambda: backends(late.replica) == {"10.0.0.1:80"})
         assert late.restored
         assert late.replica.node.config.election == "paxos", "the rule comes with the registry"
         assert set(late.replica.registry.members) == {1, 2, 9}

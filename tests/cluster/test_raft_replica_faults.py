@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put, until
+from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put
 from lb.cluster.pending import PendingProposals
 from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
 from lb.cluster.state_machine import CannotApplyError, StateMachine
@@ -26,6 +26,7 @@ from lb.raft.messages import (
 )
 from lb.registry import Actor, BackendFields, PatchBackend, Registry
 from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes
+from waiting import async_until
 
 
 def test_unknown_membership_change_stops_applying() -> None:
@@ -111,7 +112,7 @@ async def test_failed_snapshot_is_reported_and_retried(
 
         patch.setattr("lb.cluster.snapshots.encode_state", broken)
         await replica.propose(file("10.0.0.1:80"))
-        await until(lambda: bool(seen))
+        await async_until(lambda: bool(seen))
     with monkeypatch.context() as patch:
 
         def full(*_: object) -> None:
@@ -119,11 +120,11 @@ async def test_failed_snapshot_is_reported_and_retried(
 
         patch.setattr(LogStore, "put_snapshot", full)
         await replica.propose(put("10.0.0.2:80"))
-        await until(lambda: "not enough disk space for a snapshot" in caplog.text)
+        await async_until(lambda: "not enough disk space for a snapshot" in caplog.text)
 
-    await until(lambda: replica._snapshots.task is None)
+    await async_until(lambda: replica._snapshots.task is None)
     await replica.propose(put("10.0.0.3:80"))
-    await until(lambda: replica._log.snapshot_meta().index >= 4)
+    await async_until(lambda: replica._log.snapshot_meta().index >= 4)
     await box.stop()
 
 
@@ -143,9 +144,9 @@ async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytes
                 upstream="app", by=Actor(), at=1.0, key="10.0.0.1:80", fields=BackendFields(labels=labels)
             )
         )
-    await until(lambda: replica._log.last - replica._log.first < 20)
+    await async_until(lambda: replica._log.last - replica._log.first < 20)
     raft = tmp_path / "a" / "raft"
-    await until(lambda: len(list(raft.glob("wal-*"))) <= 6)
+    await async_until(lambda: len(list(raft.glob("wal-*"))) <= 6)
     await box.stop()
 
 
@@ -159,7 +160,7 @@ async def test_full_disk_triggers_compaction_up_to_the_snapshot(
     for number in range(10):
         await replica.propose(put("10.0.0.1:80", number + 1))
     monkeypatch.setattr(replica._disk._storage, "full", True)
-    await until(lambda: replica._log.first > replica.node.applied_index)
+    await async_until(lambda: replica._log.first > replica.node.applied_index)
     await box.stop()
 
 
@@ -196,7 +197,7 @@ async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
     for data in (b"1", b"2"):
         replica.restore(Snapshot(meta, data))
-    await until(lambda: len(box.restored) == 2)
+    await async_until(lambda: len(box.restored) == 2)
     assert replica.registry.revision == 2
     await box.stop()
 
@@ -219,7 +220,7 @@ async def test_no_snapshot_is_installed_after_shutdown(
     await asyncio.sleep(0)
     await box.stop()
     ended.set()
-    await until(lambda: asyncio.all_tasks() <= before)
+    await async_until(lambda: asyncio.all_tasks() <= before)
 
     assert not box.restored
 

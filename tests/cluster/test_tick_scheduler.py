@@ -8,16 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from cluster.test_raft_replica import group_of, until
+from cluster.test_raft_replica import group_of
 from lb.cluster.driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
 from lb.cluster.raft_replica import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_S, RaftReplica
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node
+from waiting import async_until
 
 
 async def passed(seconds: float) -> None:
     until_when = asyncio.get_running_loop().time() + seconds
-    await until(lambda: asyncio.get_running_loop().time() >= until_when)
+    await async_until(lambda: asyncio.get_running_loop().time() >= until_when)
 
 
 def test_skipped_ticks_are_counted_except_the_last() -> None:
@@ -114,5 +115,5 @@ async def test_member_without_a_leader_wakes_at_every_tick(tmp_path: Path) -> No
         others = [box.replica for box in boxes if box is not leader]
         await leader.stop()
         began = loop.time()
-        await until(lambda: any(each.is_leader for each in others))
+        await async_until(lambda: any(each.is_leader for each in others))
         assert loop.time() - began <= 3 * ELECTION_TICKS * TICK_S

@@ -14,7 +14,6 @@ import pytest
 from acme import errors
 from requests import Response
 
-from cluster.test_raft_replica import until
 from e2e.harness import PATIENCE
 from lb.admin.middleware import wall_time
 from lb.cluster.member import ClusterMember
@@ -32,6 +31,7 @@ from lb.control.acme.renewal import (
 )
 from lb.control.certificates import CertificateStore
 from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
+from waiting import async_until
 
 NOW, DAY = 1_764_000_000.0, 86_400.0
 SECRET = "a-secret-of-the-tests-0123456789"
@@ -120,7 +120,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     one = AcmeManager(group, certificates, lambda: config, lambda: True, wall_time)
     running = asyncio.create_task(one.run())
     try:
-        await asyncio.wait_for(until(lambda: bool(certificates.failed)), PATIENCE)
+        await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), PATIENCE)
     finally:
         running.cancel()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]

@@ -14,37 +14,21 @@ import socketserver
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 from e2e.fork_server import Fork, fork_server
+from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a-token-of-the-tests-0123456789"
 PATIENCE = 60.0  # Timeout in seconds, generous enough for a slow, busy machine.
-STEP_MIN, STEP_MAX = 0.005, 0.1  # Polling interval in seconds.
 BREATH = 0.01  # Seconds between the requests of a load client.
 PORTS = range(10_000, 32_000)  # Below the kernel's ephemeral port range.
 
 T = TypeVar("T")
-
-
-def until(what: Callable[[], T], says: str | Callable[[], str], patience: float = PATIENCE) -> T:
-    """Poll until `what` returns a true value, and return it. `says` describes the condition."""
-    began = time.monotonic()
-    deadline = began + patience
-    while True:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            if found := what():
-                return found
-        now = time.monotonic()
-        late = now > deadline
-        assert not late, f"waited {patience:g} s for {says if isinstance(says, str) else says()}"
-        # Polling costs CPU, mostly in the process being polled.
-        time.sleep(min(STEP_MAX, max(STEP_MIN, (now - began) / 10)))
 
 
 def own_ports() -> Iterator[int]:

@@ -10,7 +10,7 @@ import resource
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from select import PIPE_BUF
 
@@ -26,6 +26,7 @@ from lb.telemetry.line_writer import LineWriter, pack_lines
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
 from lb.telemetry.record import Record
 from telemetry.records import record
+from waiting import until
 
 
 @pytest.fixture
@@ -43,14 +44,6 @@ def dropped(meters: MetricsWriter) -> int:
 
 def open_log(meters: MetricsWriter, output: str | Path, format_: str = "json") -> AccessLogWriter:
     return AccessLogWriter(AccessLog(output=str(output), format=format_), "a", 1, meters)
-
-
-def wait_until(true: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + 10
-    wait = threading.Event()
-    while not true():
-        assert time.monotonic() < deadline, what
-        wait.wait(0.005)
 
 
 # Outputs.
@@ -343,7 +336,7 @@ def test_stalled_reader_drops_lines_without_blocking(
         received.extend(read_available(reader))
         return received.count(b"\n") == 10_000 - lost
 
-    wait_until(caught_up, "what was queued arrives")
+    until(caught_up, "what was queued arrives")
     log.append(record(request_id=b"resumed"))
     log.flush()
     log.close()
@@ -360,7 +353,7 @@ def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: Metri
     log = open_log(meters, fifo)
     log.append(record())
     log.tick(1.0)
-    wait_until(lambda: read_available(reader), "the line arrives")
+    until(lambda: read_available(reader), "the line arrives")
     os.close(reader)
     log.append(record())
     log.tick(2.0)
@@ -370,7 +363,7 @@ def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: Metri
         log.tick(float(next(now)))
         return dropped(meters) == 1
 
-    wait_until(counted, "the line is counted as lost")
+    until(counted, "the line is counted as lost")
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log.append(record())
     log.close()

@@ -16,22 +16,22 @@ def block(client: str, lasts: float, at: float = 1000.0) -> BlockClient:
     return BlockClient(client=client, lasts=lasts, by=BY, at=at)
 
 
-def until(registry: Registry) -> dict[str, float]:
+def expiry_times(registry: Registry) -> dict[str, float]:
     return {client: each.until for client, each in registry.blocks.items()}
 
 
 def test_latest_block_wins_and_expired_blocks_are_dropped() -> None:
     registry = apply_accepted(Registry("g"), block("192.0.2.1", 60), block("2001:db8::/64", 600))
-    assert until(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1600}
+    assert expiry_times(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1600}
     assert registry.blocks["192.0.2.1"].changed.by == BY
 
     registry = apply_accepted(registry, block("2001:db8::/64", 30))
-    assert until(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1030}
+    assert expiry_times(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1030}
 
     registry = apply_accepted(registry, block("192.0.2.2", 60, at=1060.0))
-    assert until(registry) == {"192.0.2.2": 1120}
+    assert expiry_times(registry) == {"192.0.2.2": 1120}
 
-    assert until(apply_accepted(registry, block("192.0.2.2", 0, at=1061.0))) == {}
+    assert expiry_times(apply_accepted(registry, block("192.0.2.2", 0, at=1061.0))) == {}
 
 
 @pytest.mark.parametrize(

@@ -24,21 +24,12 @@ from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
+from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
 
 DEADLINE_S = 30.0
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 LISTENER = Listener("web", ("127.0.0.1:0",), upstream="app")
-
-
-def until(condition: Callable[[], Any], what: str = "the condition") -> Any:
-    """Wait for a condition, with a deadline."""
-    end = time.monotonic() + DEADLINE_S
-    while time.monotonic() < end:
-        if result := condition():
-            return result
-        threading.Event().wait(0.005)
-    raise AssertionError(f"{what} did not come true in {DEADLINE_S} s")
 
 
 class ConstantBackoff(random.Random):

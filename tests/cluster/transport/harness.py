@@ -7,10 +7,10 @@ import os
 import random
 import socket
 import ssl
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -34,6 +34,7 @@ from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
 from lb.support.json_types import JsonDict
+from waiting import async_until
 
 GROUP = "0af1" * 8
 SECRET = b"correct horse battery staple"
@@ -48,12 +49,7 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
         return runner.run(work)
 
 
-async def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
-    """Wait until a condition is true."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it never came to be"
-        await asyncio.sleep(0.002)
+until = partial(async_until, timeout_s=PATIENCE, step_s=0.002)
 
 
 def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> PeerIdentity:
