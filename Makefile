@@ -13,7 +13,7 @@ TIMEOUT := 7200
 # Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
 # Rerun failed tests once, serially (docs/decisions/0024). If none is recorded as failed, the run also fails.
-again = { echo "Rerunning the failed tests serially:" >&2; \
+rerun_failed = { echo "Rerunning the failed tests serially:" >&2; \
   $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 COMPILED := out/compiled
 # Tests of the compiled modules and some wire tests. Set COMPILED_TESTS=tests/wire for all wire tests.
@@ -33,7 +33,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -47,7 +47,7 @@ demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 	@exec $(BIN)/lb demo --cluster
 
 test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages ## Run all tests
-	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
+	$(BIN)/python -m pytest $(PARALLEL) || $(call rerun_failed,$(BIN)/python -m pytest)
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
 compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
@@ -56,11 +56,11 @@ compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or
 	$(BIN)/python -m venv --without-pip $(COMPILED)/venv
 	$(BIN)/pip --python $(COMPILED)/venv/bin/python install --quiet --no-deps --no-index $(COMPILED)/*.whl
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
-	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/lent.pth
+	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/test_dependencies.pth
 	$(COMPILED)/venv/bin/lb version | grep compiled
 
 test-compiled: compiled ## Run the tests of the compiled modules against a compiled wheel
-	$(PYTEST_COMPILED) $(PARALLEL) $(COMPILED_TESTS) || $(call again,$(PYTEST_COMPILED))
+	$(PYTEST_COMPILED) $(PARALLEL) $(COMPILED_TESTS) || $(call rerun_failed,$(PYTEST_COMPILED))
 
 simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7, SECONDS=600, RULE=paxos, LONG=1)
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
@@ -135,19 +135,19 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 
 bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 30 minutes)
 	@mkdir -p $(dir $(RESULT)) && : >$(RESULT)
-	for kind in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary --tls --http2 \
+	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary --tls --http2 \
 	    --applications '--applications --log combined' '--applications --tls' '--applications --http2'; do \
-	  $(BIN)/python bench/compare.py $$kind --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
+	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
 	    --rounds 3 --seconds 3 --out out/part.md && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 
 bench-cluster: $(VENV)/.installed bench-cluster-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
-	$(BIN)/python bench/cluster_vs_etcd.py --out out/group.md
+	$(BIN)/python bench/cluster_vs_etcd.py --out out/cluster.md
 
 instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
 	$(BIN)/python bench/worker_instructions.py
 
-instructions-own: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
+instructions-python: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
 	$(BIN)/python bench/instructions.py
 
 load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; writes out/load.html
@@ -190,50 +190,50 @@ LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11
   --no-annotate --custom-compile-command "make lock"
 
 # After the system's Python changes, a virtual environment cannot find its packages and is recreated.
-LOST := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null || echo lost)
-.PHONY: lost
+BROKEN_VENV := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null || echo recreate-venv)
+.PHONY: recreate-venv
 
 # Debian's python3 lacks ensurepip, which installs pip into a new environment.
-$(VENV)/pyvenv.cfg: $(LOST)
+$(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	  || { echo "Accord needs Python 3.11 or newer. Select one with: make PYTHON=python3.11" >&2; exit 1; }
-	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || $(call apt,python3-venv)
+	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || $(call apt_install,python3-venv)
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV)
 
 test-packages:
-	@$(call programs,nginx haproxy wrk curl chromium openssl slowhttptest strace faketime tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble) || $(call apt,$(TEST_PACKAGES))
+	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace faketime tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble) || $(call apt_install,$(TEST_PACKAGES))
 
 compiler-packages:
-	@$(call programs,cc) && [ -e "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] \
-	  || $(call apt,gcc libc6-dev python3-dev)
+	@$(call have_programs,cc) && [ -e "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] \
+	  || $(call apt_install,gcc libc6-dev python3-dev)
 
 soak-packages:
-	@$(call programs,apache2 uwsgi node keepalived) || $(call apt,apache2-bin uwsgi-core uwsgi-plugin-python3 nodejs keepalived)
+	@$(call have_programs,apache2 uwsgi node keepalived) || $(call apt_install,apache2-bin uwsgi-core uwsgi-plugin-python3 nodejs keepalived)
 	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.
-	@$(call programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
+	@$(call have_programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/traefik --channel conda-forge traefik
 	@# The LLM client libraries are large and only tests use them, so they get their own environment.
 	@[ -e out/models/ready ] || { $(PYTHON) -m venv out/models \
 	  && out/models/bin/pip install --quiet openai anthropic ollama && touch out/models/ready; }
 
 bench-cluster-packages:
-	@$(call programs,etcd) || $(call apt,etcd-server)
+	@$(call have_programs,etcd) || $(call apt_install,etcd-server)
 
 instructions-packages:
-	@$(call programs,valgrind nginx haproxy h2load openssl) || $(call apt,valgrind nginx-light haproxy nghttp2-client openssl)
+	@$(call have_programs,valgrind nginx haproxy h2load openssl) || $(call apt_install,valgrind nginx-light haproxy nghttp2-client openssl)
 
 release-packages:
-	@$(call programs,mmdebstrap) || $(call apt,mmdebstrap)
+	@$(call have_programs,mmdebstrap) || $(call apt_install,mmdebstrap)
 
 bench-packages:
-	@$(call programs,nginx haproxy caddy wrk ip h2load) || $(call apt,$(BENCH_PACKAGES))
+	@$(call have_programs,nginx haproxy caddy wrk ip h2load) || $(call apt_install,$(BENCH_PACKAGES))
 
 # Servers are installed in /usr/sbin, which is not in everyone's PATH.
-programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)
+have_programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)
 
 # As root on Debian, install the packages without starting their services. Otherwise print the command and stop.
-apt = { \
+apt_install = { \
   if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
     echo "Installing $(1)" >&2; \
     export DEBIAN_FRONTEND=noninteractive; policy=/usr/sbin/policy-rc.d; \

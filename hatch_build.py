@@ -22,18 +22,18 @@ from typing import Any, Final
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
-COMPILERS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
-FOLDERS: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
-# Other modules on the path of every request.
-ALSO: Final = (
+COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
+DATA_PATH_PACKAGES: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
+# Other modules that requests pass through.
+DATA_PATH_MODULES: Final = (
     "lb/ipc/shared_table.py",
     "lb/net/cidr.py",
     "lb/net/ip.py",
     "lb/plugin/message_state.py",
     "lb/support/file_stamp.py",
 )
-_SELDOM: Final = "runs once per connection, timer tick or reload, or for few requests"
-LEFT_OUT: Final = {
+_RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few requests"
+EXCLUDED: Final = {
     **dict.fromkeys(
         (
             "lb/http/error_pages.py",
@@ -54,50 +54,52 @@ LEFT_OUT: Final = {
             "lb/telemetry/metrics.py",
             "lb/telemetry/metric_names.py",
         ),
-        _SELDOM,
+        _RARELY_RUN,
     ),
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
     "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
 }
 # The modules that every member runs for a cluster write. They form a separate library that keeps
 # its asserts, because a member in an impossible state must stop.
-AGREEING: Final = (
+CONSENSUS_MODULES: Final = (
     "lb/raft/*.py",
     "lb/cluster/driver.py",
     "lb/cluster/pending.py",
     "lb/cluster/transport/frames.py",
     # The command and registry data types are not compiled. A compiled field would reject or coerce
-    # a value of the wrong type, whereas `check` must reject the command identically on all members.
+    # a value of the wrong type, whereas validation must reject the command identically on all members.
     "lb/registry/upstream_edit.py",
     "lb/registry/state_machine.py",
     "lb/registry/codec.py",
 )
 
 
-def modules(root: Path) -> list[str]:
+def data_path_modules(root: Path) -> list[str]:
     """Return the data path modules to compile."""
-    return found(root, [*(f"{folder}/**/*.py" for folder in FOLDERS), *ALSO])
+    return find_modules(
+        root, [*(f"{directory}/**/*.py" for directory in DATA_PATH_PACKAGES), *DATA_PATH_MODULES]
+    )
 
 
-def found(root: Path, patterns: Iterable[str]) -> list[str]:
-    """Return the modules that match `patterns`, except those in `LEFT_OUT`."""
+def find_modules(root: Path, patterns: Iterable[str]) -> list[str]:
+    """Return the modules that match `patterns`, except those in `EXCLUDED`."""
     paths = {path for pattern in patterns for path in root.glob(pattern)}
     names = {path.relative_to(root).as_posix() for path in paths if path.name != "__init__.py"}
-    return sorted(names - set(LEFT_OUT))
+    return sorted(names - set(EXCLUDED))
 
 
-def asked() -> bool | None:
+def compile_setting() -> bool | None:
     """Return the value of ACCORD_COMPILE as a boolean, or None if it is unset."""
-    word = os.environ.get("ACCORD_COMPILE", "")
-    if word not in ("", "0", "1"):
-        sys.exit(f"ACCORD_COMPILE is {word!r}, but must be 0 (do not compile) or 1 (require compiling)")
-    return word == "1" if word else None
+    value = os.environ.get("ACCORD_COMPILE", "")
+    if value not in ("", "0", "1"):
+        sys.exit(f"ACCORD_COMPILE is {value!r}, but must be 0 (do not compile) or 1 (require compiling)")
+    return value == "1" if value else None
 
 
-def wanted() -> bool:
+def should_compile() -> bool:
     """Whether to compile: as ACCORD_COMPILE says, or else if a compiler is available."""
-    answer = asked()
-    return has_compiler() if answer is None else answer
+    setting = compile_setting()
+    return has_compiler() if setting is None else setting
 
 
 def has_compiler() -> bool:
@@ -107,23 +109,23 @@ def has_compiler() -> bool:
     return bool(compiler) and shutil.which(compiler[0]) is not None and headers.exists()
 
 
-def compile_into(folder: Path, root: Path) -> list[Path]:
-    """Compile the project at `root` into `folder`, and return the shared libraries."""
+def compile_into(directory: Path, root: Path) -> list[Path]:
+    """Compile the project at `root` into `directory`, and return the shared libraries."""
     # The tests or mypy already establish what the data path asserts.
-    compile_library(folder, root, "compiled", modules(root), strip_asserts=True)
-    compile_library(folder, root, "agreeing", found(root, AGREEING), strip_asserts=False)
-    return list((folder / "made").rglob("*.so"))
+    compile_library(directory, root, "compiled", data_path_modules(root), strip_asserts=True)
+    compile_library(directory, root, "consensus", find_modules(root, CONSENSUS_MODULES), strip_asserts=False)
+    return list((directory / "lib").rglob("*.so"))
 
 
-def compile_library(folder: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool) -> None:
+def compile_library(directory: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool) -> None:
     """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
     from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
     from setuptools import Distribution  # noqa: PLC0415
     from setuptools.command.build_ext import build_ext  # noqa: PLC0415
 
     os.chdir(root)
-    options = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={folder / name}"]
-    source = folder / "c" / name
+    options = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={directory / name}"]
+    source = directory / "c" / name
     extensions = mypycify(
         [*options, *names],
         group_name=f"lb.{name}",
@@ -138,23 +140,23 @@ def compile_library(folder: Path, root: Path, name: str, names: list[str], *, st
         extension.extra_compile_args.append("-Wno-error")  # Warnings vary by compiler.
         extension.extra_compile_args.append("-fno-plt")  # Saves a jump per call into Python.
 
-    class OnAllCores(build_ext):
+    class ParallelBuildExt(build_ext):
         """Compiles the C files of one library in parallel."""
 
         def build_extensions(self) -> None:
-            one_by_one = self.compiler.compile
+            compile_serially = self.compiler.compile
 
-            def compile_all(sources: list[str], **options: Any) -> list[str]:
+            def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
                 with ThreadPoolExecutor(os.cpu_count()) as pool:
-                    made = pool.map(lambda source: one_by_one([source], **options), sources)
-                    return [name for names in made for name in names]
+                    objects = pool.map(lambda source: compile_serially([source], **options), sources)
+                    return [name for names in objects for name in names]
 
-            self.compiler.compile = compile_all
+            self.compiler.compile = compile_in_parallel
             super().build_extensions()
 
     distribution = Distribution({"ext_modules": extensions, "packages": [], "py_modules": []})
-    command: Any = OnAllCores(distribution)
-    command.build_lib, command.build_temp = str(folder / "made"), str(folder / "objects")
+    command: Any = ParallelBuildExt(distribution)
+    command.build_lib, command.build_temp = str(directory / "lib"), str(directory / "objects")
     command.ensure_finalized()
     command.run()
 
@@ -165,21 +167,21 @@ class CompiledWheel(BuildHookInterface[Any]):
     def dependencies(self) -> list[str]:
         # Include the runtime dependencies: without their types, mypyc generates slower code, which
         # cost a tenth of the time per request.
-        return [*COMPILERS, *self.metadata.core.dependencies] if wanted() else []
+        return [*COMPILER_REQUIREMENTS, *self.metadata.core.dependencies] if should_compile() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version == "editable" or not wanted():
+        if version == "editable" or not should_compile():
             return
-        self._folder = TemporaryDirectory()
-        folder = Path(self._folder.name)
+        self._directory = TemporaryDirectory()
+        directory = Path(self._directory.name)
         try:
-            compiled = compile_into(folder, Path(self.root))
+            compiled = compile_into(directory, Path(self.root))
         except (Exception, SystemExit) as error:  # Compilers can raise anything; mypyc exits.
-            if asked():
+            if compile_setting():
                 raise
             self.app.display_warning(f"Compiling failed, so Accord will run slower: {error}")
             return
         build_data["infer_tag"], build_data["pure_python"] = True, False
         for path in compiled:
-            place = path.relative_to(folder / "made").as_posix()
-            build_data["force_include"][str(path)] = place
+            wheel_path = path.relative_to(directory / "lib").as_posix()
+            build_data["force_include"][str(path)] = wheel_path

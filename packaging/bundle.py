@@ -10,17 +10,28 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from steps import OUT, ROOT, WORK, add, digest, install, packed, remove, run, version
+from release_tools import (
+    OUT,
+    ROOT,
+    WORK,
+    add_file,
+    install,
+    make_tarball,
+    remove_matching,
+    run,
+    sha256_hex,
+    version,
+)
 
 PYTHON = "3.13"
-MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # uname -> OCI architecture
-HOME = "opt/accord-lb"
+OCI_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # uname -> OCI architecture
+INSTALL_DIR = "opt/accord-lb"
 # The oldest glibc with wheels for all dependencies, rather than the build machine's.
 GLIBC = "2_28"
 # Debian packages for the image. Without the last, log checksums are computed in pure Python.
-LIBRARIES = ("libc6", "libgcc-s1", "libstdc++6")
+RUNTIME_PACKAGES = ("libc6", "libgcc-s1", "libstdc++6")
 # Parts of the Python distribution that the daemon does not need: two thirds of its size.
-UNUSED = (
+UNUSED_FILES = (
     *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
     *("man", "share", "ssl/misc", "x86_64-conda*", "lib/*.a", "lib/cmake", "lib/pkgconfig"),
     *("lib/itcl*", "lib/libtcl*", "lib/libtk*", "lib/tcl*", "lib/tdbc*", "lib/thread*", "lib/tk*"),
@@ -30,7 +41,7 @@ UNUSED = (
     *("lib/python*/turtledemo", "lib/python*/site-packages/pip*", "lib/**/__pycache__"),
     *(".lock", "lib/python*/pydoc_data", "lib/python*/site-packages/pygments/lexers/[a-z]*"),
 )
-START = """\
+LAUNCHER_SCRIPT = """\
 #!/bin/sh
 # Runs Accord with the bundled Python. Unless SSL_CERT_FILE is set, it uses the system's CA
 # certificates, or the bundled ones if the system has none.
@@ -41,8 +52,8 @@ for file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt 
 done
 exec "$here/python/bin/python3" -P -m lb.cli "$@"
 """
-COMMAND = f"""\
-#!/{HOME}/python/bin/python3
+ENTRY_POINT_SCRIPT = f"""\
+#!/{INSTALL_DIR}/python/bin/python3
 from lb.cli import main
 
 main()
@@ -51,35 +62,35 @@ main()
 
 def build_bundle(wheel: Path) -> Path:
     """Assemble the bundle with `wheel` installed, and return its directory."""
-    top = WORK / f"accord-lb-{version()}"
-    shutil.rmtree(top, ignore_errors=True)
-    python = top / "python"
+    base_dir = WORK / f"accord-lb-{version()}"
+    shutil.rmtree(base_dir, ignore_errors=True)
+    python = base_dir / "python"
     run(
         *("micromamba", "create", "--yes", "--quiet", "--copy", "--prefix", python),
-        *("--relocate-prefix", f"/{HOME}/python", "--channel", "conda-forge", f"python={PYTHON}"),
+        *("--relocate-prefix", f"/{INSTALL_DIR}/python", "--channel", "conda-forge", f"python={PYTHON}"),
     )
-    program = python / "bin/python3"
-    brought = WORK / "brought.txt"
+    interpreter = python / "bin/python3"
+    requirements = WORK / "bundled.txt"
     locks = ("requirements/run.txt", "requirements/dev.txt")
-    brought.write_text(run("awk", "-f", "packaging/brought.awk", *locks))
+    requirements.write_text(run("awk", "-f", "packaging/bundled_requirements.awk", *locks))
     platform = ("--python-platform", f"{os.uname().machine}-manylinux_{GLIBC}")
-    install(program, *platform, "--require-hashes", "--no-deps", "--requirement", brought)
-    install(program, "--no-deps", wheel)
-    of_conda = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
-    remove(python, UNUSED)
+    install(interpreter, *platform, "--require-hashes", "--no-deps", "--requirement", requirements)
+    install(interpreter, "--no-deps", wheel)
+    conda_packages = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
+    remove_matching(python, UNUSED_FILES)
     # Drop the RECORD entries of the removed scripts, which depend on the build directory.
     run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
     # Debug symbols are two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
-    run("strip", "--strip-unneeded", *libraries, program.resolve())
+    run("strip", "--strip-unneeded", *libraries, interpreter.resolve())
     # Otherwise the modules that compileall imports would get timestamp-based bytecode.
-    how = ("-q", "-j", "0", "-s", top, "--invalidation-mode", "unchecked-hash")
-    run(program, "-m", "compileall", *how, python, environ={"PYTHONDONTWRITEBYTECODE": "1"})
-    write_bill(top, [f"conda/{each['name']}@{each['version']}" for each in of_conda])
-    (top / "lb").write_text(START)
-    (top / "lb").chmod(0o755)
-    shutil.copy(ROOT / "LICENSE", top)
-    return top
+    options = ("-q", "-j", "0", "-s", base_dir, "--invalidation-mode", "unchecked-hash")
+    run(interpreter, "-m", "compileall", *options, python, environ={"PYTHONDONTWRITEBYTECODE": "1"})
+    write_sbom(base_dir, [f"conda/{each['name']}@{each['version']}" for each in conda_packages])
+    (base_dir / "lb").write_text(LAUNCHER_SCRIPT)
+    (base_dir / "lb").chmod(0o755)
+    shutil.copy(ROOT / "LICENSE", base_dir)
+    return base_dir
 
 
 def is_elf(path: Path) -> bool:
@@ -88,15 +99,15 @@ def is_elf(path: Path) -> bool:
         return file.read(4) == b"\x7fELF"
 
 
-def write_bill(top: Path, more: list[str]) -> None:
-    """Write the bundle's SBOM: its existing components, its Python packages and `more`."""
-    path = top / "sbom.cdx.json"
-    had = json.loads(path.read_text())["components"] if path.exists() else []
-    named = [*(each["purl"].removeprefix("pkg:") for each in had), *more]
-    path.write_text(run(top / "python/bin/python3", "-B", "packaging/bill.py", *named))
+def write_sbom(base_dir: Path, extra: list[str]) -> None:
+    """Write the bundle's SBOM: its existing components, its Python packages and `extra`."""
+    path = base_dir / "sbom.cdx.json"
+    existing = json.loads(path.read_text())["components"] if path.exists() else []
+    packages = [*(each["purl"].removeprefix("pkg:") for each in existing), *extra]
+    path.write_text(run(base_dir / "python/bin/python3", "-B", "packaging/sbom.py", *packages))
 
 
-def image(laid_out: Path) -> Path:
+def build_image(bundle_dir: Path) -> Path:
     """
     Write a container image without using a container engine, and return its path.
 
@@ -106,20 +117,20 @@ def image(laid_out: Path) -> Path:
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
     root.mkdir()
-    run("apt-get", "download", *LIBRARIES, cwd=root)
-    of_debian = []
+    run("apt-get", "download", *RUNTIME_PACKAGES, cwd=root)
+    debian_packages = []
     for package in [*root.glob("*.deb")]:
-        named = ("--show", "--showformat=deb/debian/${Package}@${Version}")
-        of_debian.append(run("dpkg-deb", *named, package))
+        show = ("--show", "--showformat=deb/debian/${Package}@${Version}")
+        debian_packages.append(run("dpkg-deb", *show, package))
         run("dpkg-deb", "--extract", package, root)
         package.unlink()
     shutil.rmtree(root / "usr/share")
-    shutil.copytree(laid_out, root / HOME, symlinks=True)
-    write_bill(root / HOME, of_debian)
+    shutil.copytree(bundle_dir, root / INSTALL_DIR, symlinks=True)
+    write_sbom(root / INSTALL_DIR, debian_packages)
     for name, text in {
         "etc/passwd": "root:x:0:0::/:\nlb:x:900:900::/var/lib/lb:\n",
-        "etc/ssl/certs/ca-certificates.crt": (laid_out / "python/ssl/cacert.pem").read_text(),
-        "usr/bin/lb": COMMAND,
+        "etc/ssl/certs/ca-certificates.crt": (bundle_dir / "python/ssl/cacert.pem").read_text(),
+        "usr/bin/lb": ENTRY_POINT_SCRIPT,
     }.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
@@ -127,13 +138,13 @@ def image(laid_out: Path) -> Path:
         if not (root / name).exists():
             (root / name).mkdir(parents=True)
         (root / name).chmod(mode)
-    return written(packed(root), OUT / f"accord-lb-{version()}-image-{os.uname().machine}.tar")
+    return write_image(make_tarball(root), OUT / f"accord-lb-{version()}-image-{os.uname().machine}.tar")
 
 
-def written(layer: bytes, path: Path) -> Path:
+def write_image(layer: bytes, path: Path) -> Path:
     """Write a single-layer image in both the OCI layout and the `docker load` format."""
     config = {
-        "architecture": MACHINES[os.uname().machine],
+        "architecture": OCI_ARCHITECTURES[os.uname().machine],
         "os": "linux",
         "config": {
             "User": "900",
@@ -148,29 +159,29 @@ def written(layer: bytes, path: Path) -> Path:
             "ExposedPorts": {"8080/tcp": {}, "9902/tcp": {}},
             "Volumes": {"/var/lib/lb": {}},
         },
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest(gzip.decompress(layer))}"]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{sha256_hex(gzip.decompress(layer))}"]},
     }
     with tarfile.open(path, "w") as archive:
 
-        def blob(octets: bytes, kind: str) -> dict[str, Any]:
-            add(archive, f"blobs/sha256/{digest(octets)}", octets)
-            kind = f"application/vnd.oci.image.{kind}"
-            return {"mediaType": kind, "digest": f"sha256:{digest(octets)}", "size": len(octets)}
+        def blob(data: bytes, media_type: str) -> dict[str, Any]:
+            add_file(archive, f"blobs/sha256/{sha256_hex(data)}", data)
+            media_type = f"application/vnd.oci.image.{media_type}"
+            return {"mediaType": media_type, "digest": f"sha256:{sha256_hex(data)}", "size": len(data)}
 
-        described = blob(json.dumps(config).encode(), "config.v1+json")
+        config_descriptor = blob(json.dumps(config).encode(), "config.v1+json")
         layers = [blob(layer, "layer.v1.tar+gzip")]
         manifest = {
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": described,
+            "config": config_descriptor,
             "layers": layers,
         }
         name = f"accord-lb:{version()}"
         index = blob(json.dumps(manifest).encode(), "manifest.v1+json")
         index["annotations"] = {"org.opencontainers.image.ref.name": name}
-        add(archive, "oci-layout", b'{"imageLayoutVersion": "1.0.0"}')
-        add(archive, "index.json", json.dumps({"schemaVersion": 2, "manifests": [index]}).encode())
-        blobs = [f"blobs/sha256/{each['digest'][7:]}" for each in (described, *layers)]
+        add_file(archive, "oci-layout", b'{"imageLayoutVersion": "1.0.0"}')
+        add_file(archive, "index.json", json.dumps({"schemaVersion": 2, "manifests": [index]}).encode())
+        blobs = [f"blobs/sha256/{each['digest'][7:]}" for each in (config_descriptor, *layers)]
         docker = {"Config": blobs[0], "RepoTags": [name], "Layers": blobs[1:]}
-        add(archive, "manifest.json", json.dumps([docker]).encode())
+        add_file(archive, "manifest.json", json.dumps([docker]).encode())
     return path

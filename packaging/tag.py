@@ -6,33 +6,33 @@ import re
 import subprocess
 import sys
 
-from steps import ROOT, version
+from release_tools import ROOT, version
 
 
-def missing() -> list[str]:
+def missing_steps() -> list[str]:
     """Return the steps that must be completed before tagging."""
-    found = []
+    steps = []
     if git("status", "--porcelain"):
-        found.append("the working tree has uncommitted changes: commit them first")
+        steps.append("the working tree has uncommitted changes: commit them first")
     if git("tag", "--list", f"v{version()}"):
-        found.append(f"tag v{version()} already exists: increase the version in lb/__init__.py")
+        steps.append(f"tag v{version()} already exists: increase the version in lb/__init__.py")
     final = re.sub(r"rc\d+$", "", version())  # An rc uses its final version's changelog section.
     if f"\n## {final}\n" not in (ROOT / "CHANGELOG.md").read_text():
-        found.append(f"CHANGELOG.md has no section {final}: add one")
+        steps.append(f"CHANGELOG.md has no section {final}: add one")
     if not (ROOT / f"tests/versions/{version()}.tar.xz").exists():
-        found.append("this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record")
+        steps.append("this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record")
     if fragments := [each.name for each in (ROOT / "changelog.d").glob("*.*.md")]:
-        found.append(f"merge these changelog.d files into CHANGELOG.md: {', '.join(fragments)}")
-    return found
+        steps.append(f"merge these changelog.d files into CHANGELOG.md: {', '.join(fragments)}")
+    return steps
 
 
-def git(*words: str) -> str:
+def git(*arguments: str) -> str:
     """Run git and return its stdout."""
-    return subprocess.run(["git", *words], cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(["git", *arguments], cwd=ROOT, check=True, capture_output=True, text=True).stdout
 
 
 if __name__ == "__main__":
-    if problems := missing():
+    if problems := missing_steps():
         sys.exit("\n".join(problems))
     git("tag", "--annotate", f"v{version()}", "--message", f"Accord {version()}")
     print(f"Tagged this commit as v{version()}. Run `make release` to build the artifacts.")

@@ -7,7 +7,7 @@ import runpy
 from pathlib import Path
 
 TESTS = Path(__file__).parent
-MODULES = runpy.run_path(str(TESTS.with_name("hatch_build.py")))["modules"](TESTS.parent)
+MODULES = runpy.run_path(str(TESTS.with_name("hatch_build.py")))["data_path_modules"](TESTS.parent)
 SET = re.compile(r"monkeypatch\.setattr\(\s*(\w+), \"([A-Z][A-Z_0-9]+)\"")
 
 

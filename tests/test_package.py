@@ -80,7 +80,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     site = the_one(directory, "lib/python*/site-packages")
     # addsitedir would also process the editable install's .pth file. That is harmless after the
     # wheel, but a plain path entry avoids it.
-    (site / "lent.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    (site / "test_dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return directory / "bin"
 
 
@@ -106,17 +106,17 @@ def test_wheel_contains_every_module(wheel: Path) -> None:
 def test_build_hook_lists_only_existing_modules() -> None:
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
 
-    assert not [name for name in hook["LEFT_OUT"] if not (ROOT / name).exists()]
-    assert "lb/proxy/exchange.py" in hook["modules"](ROOT)
-    agreeing = hook["found"](ROOT, hook["AGREEING"])
-    assert {"lb/raft/node.py", "lb/registry/state_machine.py"} <= {*agreeing}
-    assert len(agreeing) >= len(hook["AGREEING"]), "each names something"
+    assert not [name for name in hook["EXCLUDED"] if not (ROOT / name).exists()]
+    assert "lb/proxy/exchange.py" in hook["data_path_modules"](ROOT)
+    consensus = hook["find_modules"](ROOT, hook["CONSENSUS_MODULES"])
+    assert {"lb/raft/node.py", "lb/registry/state_machine.py"} <= {*consensus}
+    assert len(consensus) >= len(hook["CONSENSUS_MODULES"]), "every pattern must match a module"
 
 
 def test_no_attribute_name_collides_with_a_c_macro() -> None:
     """Attributes get a `_` prefix in C, where `__unix` and `__linux` are macros for 1."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
-    compiled = [*hook["modules"](ROOT), *hook["found"](ROOT, hook["AGREEING"])]
+    compiled = [*hook["data_path_modules"](ROOT), *hook["find_modules"](ROOT, hook["CONSENSUS_MODULES"])]
 
     taken = re.compile(r"self\._(?:unix|linux|i386)\b")
     assert not [name for name in compiled if taken.search((ROOT / name).read_text())]
@@ -136,14 +136,14 @@ def test_package_is_compiled_where_possible(
     monkeypatch.setattr(sysconfig, "get_config_var", {"CC": f"{compiler} -pthread"}.get)
     monkeypatch.setattr(sysconfig, "get_path", {"include": str(tmp_path)}.get)
 
-    assert runpy.run_path(str(ROOT / "hatch_build.py"))["wanted"]() is wanted
+    assert runpy.run_path(str(ROOT / "hatch_build.py"))["should_compile"]() is wanted
 
 
 def test_only_tested_compiler_versions_build_the_wheel() -> None:
     """A newer mypy may reject the source, and users would get the slow, uncompiled build."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
     tried = re.findall(r"^mypy==(\S+)", (ROOT / "requirements/dev.txt").read_text(), re.MULTILINE)
-    mypy = Requirement(hook["COMPILERS"][0])
+    mypy = Requirement(hook["COMPILER_REQUIREMENTS"][0])
 
     assert mypy.name == "mypy"
     assert mypy.specifier.contains(tried[0])
@@ -165,6 +165,7 @@ def test_the_sdist_is_enough_to_build_from(built: Path, tmp_path: Path) -> None:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
         archive.extractall(tmp_path)
     unpacked = the_one(tmp_path, "accord_lb-*")
+    assert not (unpacked / "findings").exists()
 
     run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=unpacked)
 
@@ -192,7 +193,7 @@ def test_the_installed_command_writes_and_checks_a_file(installed: Path, tmp_pat
 
 def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_path: Path) -> None:
     """`make release` runs the same check on each artifact."""
-    said = run(sys.executable, ROOT / "packaging/prove.py", installed / "lb", cwd=tmp_path)
+    said = run(sys.executable, ROOT / "packaging/smoke_test.py", installed / "lb", cwd=tmp_path)
 
     assert said.startswith("lb ")
 

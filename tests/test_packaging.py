@@ -70,26 +70,32 @@ def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
 
 
 def test_sbom_lists_installed_and_declared_packages() -> None:
-    words = [sys.executable, str(PACKAGING / "bill.py"), "deb/debian/libc6@2.36-9"]
-    bill = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
-    versions = {each["name"]: each["version"] for each in bill["components"]}
+    words = [sys.executable, str(PACKAGING / "sbom.py"), "deb/debian/libc6@2.36-9"]
+    sbom = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
+    versions = {each["name"]: each["version"] for each in sbom["components"]}
 
     assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", version("uvloop"))
 
 
 def test_packages_include_the_optional_libraries() -> None:
-    words = ["awk", "-f", "packaging/brought.awk", "requirements/run.txt", "requirements/dev.txt"]
+    words = [
+        "awk",
+        "-f",
+        "packaging/bundled_requirements.awk",
+        "requirements/run.txt",
+        "requirements/dev.txt",
+    ]
     lines = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
-    brought = set(re.findall(r"^([\w-]+)==", lines, re.MULTILINE))
+    bundled = set(re.findall(r"^([\w-]+)==", lines, re.MULTILINE))
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
     for wanted in (project["dependencies"], *project["optional-dependencies"].values()):
-        assert {each.partition(">")[0] for each in wanted} <= brought
-    assert not {"hatchling", "pytest"} & brought
+        assert {each.partition(">")[0] for each in wanted} <= bundled
+    assert not {"hatchling", "pytest"} & bundled
 
 
 def test_man_page_lists_every_command_and_is_valid_troff() -> None:
-    words = [sys.executable, str(PACKAGING / "manual.py")]
+    words = [sys.executable, str(PACKAGING / "man_page.py")]
     page = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
 
     for command in ("lb run", "lb backend drain", "lb top", "lb explain"):
@@ -102,7 +108,7 @@ def test_man_page_lists_every_command_and_is_valid_troff() -> None:
 
 def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
     """Runs in a copy, because the checkout may have uncommitted changes."""
-    for name in ("packaging/steps.py", "packaging/tag.py", "lb/__init__.py", "CHANGELOG.md"):
+    for name in ("packaging/release_tools.py", "packaging/tag.py", "lb/__init__.py", "CHANGELOG.md"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "changelog.d").mkdir()

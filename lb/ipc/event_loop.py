@@ -3,7 +3,8 @@
 uvloop's `create_connection` starts the TLS handshake one loop iteration before it begins to wait
 for it. If it is cancelled in between, it closes the socket without notifying its TLS layer. That
 layer then writes to the closed socket, or holds an exception that is never retrieved, and either
-logs a traceback (see findings/uvloop-cancelled-tls-connect.sh). Any timeout can cause this, also
+logs a traceback (findings/uvloop-traceback-on-cancelled-tls-connect.sh). Any timeout can cause this,
+also
 inside aiohttp and the Redis client, so the workaround is in the loop and not in each caller.
 """
 

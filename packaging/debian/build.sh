@@ -17,12 +17,12 @@ stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 root=$stage/root
 
-python_of_debian=$("$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
+target_python=$("$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
 # A release candidate sorts before its release, and each Debian release before the next.
 version=$("$venv/bin/python" -c 'import lb; print(lb.__version__.replace("rc", "~rc"))')+deb$release
 if [ -z "${WHEEL:-}" ]; then
   # Compiled code needs one Python version. If Debian's differs from the environment's, do not compile.
-  "$venv/bin/python" -c "import sys; sys.exit('python%d.%d' % sys.version_info[:2] != '$python_of_debian')" \
+  "$venv/bin/python" -c "import sys; sys.exit('python%d.%d' % sys.version_info[:2] != '$target_python')" \
     || export ACCORD_COMPILE=0
   "$venv/bin/python" -m hatchling build -t wheel -d "$stage/wheel" >/dev/null
   WHEEL=$(echo "$stage"/wheel/*.whl)
@@ -33,8 +33,8 @@ fi
 # Use uv, because pip takes half a minute to read the index. Copy files so that they can be stripped.
 install="$venv/bin/uv pip install --quiet --python $root$home/bin/python --no-deps"
 install="$install --link-mode copy --no-installer-metadata"
-awk -f packaging/brought.awk requirements/run.txt requirements/dev.txt >"$stage/brought.txt"
-$install --require-hashes --requirement "$stage/brought.txt"
+awk -f packaging/bundled_requirements.awk requirements/run.txt requirements/dev.txt >"$stage/bundled.txt"
+$install --require-hashes --requirement "$stage/bundled.txt"
 $install --no-index "$WHEEL"
 find "$root$home/bin" -type f ! -name lb -delete
 rm -rf "$root$home/include" "$root$home/.lock"
@@ -57,8 +57,8 @@ completion bash /usr/share/bash-completion/completions/lb
 completion zsh /usr/share/zsh/vendor-completions/_lb
 completion fish /usr/share/fish/vendor_completions.d/lb.fish
 mkdir -p "$root/usr/share/man/man1" "$root/usr/share/doc/accord-lb"
-"$root$home/bin/python" packaging/manual.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
-"$root$home/bin/python" packaging/bill.py >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
+"$root$home/bin/python" packaging/man_page.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
+"$root$home/bin/python" packaging/sbom.py >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
 cp -r README.md CHANGELOG.md docs conf "$root/usr/share/doc/accord-lb/"
 cp LICENSE "$root/usr/share/doc/accord-lb/copyright"
 
@@ -67,7 +67,7 @@ cp packaging/debian/postinst packaging/debian/prerm packaging/debian/postrm "$ro
 printf '%s\n' /etc/lb/lb.toml /etc/logrotate.d/accord-lb >"$root/DEBIAN/conffiles"
 # Point the environment at the target release's own Python.
 rm "$root$home"/bin/python*
-ln -s "/usr/bin/$python_of_debian" "$root$home/bin/python"
+ln -s "/usr/bin/$target_python" "$root$home/bin/python"
 sed -i 's|^home = .*|home = /usr/bin|; /^executable/d; /^command/d' "$root$home/pyvenv.cfg"
 
 arch=$(dpkg --print-architecture)
@@ -77,14 +77,14 @@ Version: $version
 Architecture: $arch
 Maintainer: The Accord authors
 Installed-Size: $(du -sk "$root" | cut -f1)
-Depends: $python_of_debian
+Depends: $target_python
 Recommends: logrotate
 Conflicts: live-build
 Section: net
 Priority: optional
-Description: HTTP load balancer whose instances agree on their backends
- It stands in front of services, spreads requests over them, checks their health, and lets
- backends be added, drained and removed while it runs.
+Description: HTTP load balancer with built-in clustering
+ Accord distributes HTTP requests over backends and checks their health. Backends can be
+ added, drained and removed at runtime, and a cluster of instances shares these changes.
 END
 mkdir -p "$out"
 dpkg-deb --root-owner-group -Zzstd -z"${DEB_LEVEL:-9}" --build "$root" "$out" >/dev/null

@@ -11,14 +11,14 @@ import sys
 from importlib.metadata import distributions
 
 
-def component(named: str) -> dict[str, str]:
+def component(package_url: str) -> dict[str, str]:
     """Return the component for a package URL that lacks its `pkg:` scheme."""
-    name, _, version = named.rpartition("/")[2].partition("@")
-    return {"type": "library", "name": name, "version": version, "purl": f"pkg:{named}"}
+    name, _, version = package_url.rpartition("/")[2].partition("@")
+    return {"type": "library", "name": name, "version": version, "purl": f"pkg:{package_url}"}
 
 
 if __name__ == "__main__":
     installed = {f"pypi/{each.name.lower()}@{each.version}" for each in distributions()}
-    parts = [component(each) for each in sorted({*installed, *sys.argv[1:]})]
-    bill = {"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1, "components": parts}
-    print(json.dumps(bill, indent=1))
+    components = [component(each) for each in sorted({*installed, *sys.argv[1:]})]
+    sbom = {"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1, "components": components}
+    print(json.dumps(sbom, indent=1))

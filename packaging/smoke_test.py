@@ -1,5 +1,5 @@
 """
-Smoke test for an installed `lb`: `python packaging/prove.py /path/to/lb …`.
+Smoke test for an installed `lb`: `python packaging/smoke_test.py /path/to/lb …`.
 
 It starts a backend and `lb run`, sends ten requests, reloads to add a route, and stops `lb`. The
 command runs with no compiler on its PATH and nothing in its environment that refers to the
@@ -21,13 +21,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 
-READY_SECONDS_MAX = 60.0
-STOP_SECONDS_MAX = 60.0
+READY_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 60.0
 REQUESTS = 10
 CONFIG = """\
 [node]
-name = "proof"
-data_dir = "{folder}/state"
+name = "smoke-test"
+data_dir = "{directory}/state"
 workers = 1
 [admin]
 address = "127.0.0.1:{admin}"
@@ -59,32 +59,31 @@ class Backend(BaseHTTPRequestHandler):
         """Suppress request logging."""
 
 
-def prove(command: Sequence[str]) -> str:
+def smoke_test(command: Sequence[str]) -> str:
     """Test the `lb` that `command` starts. Return its version, or fail with its output."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
-        bare = Path(directory, "bin")
-        bare.mkdir()
+        bin_dir = Path(directory, "bin")
+        bin_dir.mkdir()
         for name in ("sh", "env", "dirname", "readlink"):
-            (bare / name).symlink_to(f"/usr/bin/{name}")
+            (bin_dir / name).symlink_to(f"/usr/bin/{name}")
         Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
-        environ = {"PATH": str(bare), "HOME": directory, "LANG": "C.UTF-8"}
+        environ = {"PATH": str(bin_dir), "HOME": directory, "LANG": "C.UTF-8"}
 
-        def lb(*words: str) -> str:
-            done = subprocess.run(
-                [*command, *words],
+        def lb(*arguments: str) -> str:
+            result = subprocess.run(
+                [*command, *arguments],
                 capture_output=True,
                 text=True,
                 env=environ,
                 cwd=directory,
                 check=False,
-                timeout=READY_SECONDS_MAX,
+                timeout=READY_TIMEOUT_S,
             )
-            if done.returncode:
-                sys.exit(
-                    f"lb {' '.join(words)} exited with status {done.returncode}:\n{done.stdout}{done.stderr}"
-                )
-            return done.stdout
+            if result.returncode:
+                output = result.stdout + result.stderr
+                sys.exit(f"lb {' '.join(arguments)} exited with status {result.returncode}:\n{output}")
+            return result.stdout
 
         version = lb("version")
         backend = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Backend))
@@ -92,28 +91,28 @@ def prove(command: Sequence[str]) -> str:
         stack.callback(backend.shutdown)
         port, admin = free_ports(2)
         config = Path(directory, "lb.toml")
-        text = CONFIG.format(folder=directory, port=port, admin=admin, backend=backend.server_port)
+        text = CONFIG.format(directory=directory, port=port, admin=admin, backend=backend.server_port)
         config.write_text(text)
         log = stack.enter_context(Path(directory, "log").open("w+"))
-        running = subprocess.Popen(
+        process = subprocess.Popen(
             [*command, "run", "-c", str(config)], env=environ, cwd=directory, stdout=log, stderr=log
         )
         try:
-            wait_for(port, "/", 200, running, Path(log.name))
-            statuses = [status_of(port, "/") for _ in range(REQUESTS)]
+            wait_for(port, "/", 200, process, Path(log.name))
+            statuses = [get_status(port, "/") for _ in range(REQUESTS)]
             assert statuses == [200] * REQUESTS, statuses
             config.write_text(text + ROUTE)
             lb("reload", "--admin", f"127.0.0.1:{admin}")
-            wait_for(port, "/new", 204, running, Path(log.name))
-            running.terminate()
-            ended = running.wait(STOP_SECONDS_MAX)
-            said = Path(log.name).read_text()
-            assert ended == 0, f"lb run exited with status {ended}:\n{said}"
-            assert "Warning: " not in said, f"lb run logged a Python warning:\n{said}"
+            wait_for(port, "/new", 204, process, Path(log.name))
+            process.terminate()
+            exit_status = process.wait(STOP_TIMEOUT_S)
+            output = Path(log.name).read_text()
+            assert exit_status == 0, f"lb run exited with status {exit_status}:\n{output}"
+            assert "Warning: " not in output, f"lb run logged a Python warning:\n{output}"
         finally:
-            if running.poll() is None:
-                running.kill()
-                running.wait()
+            if process.poll() is None:
+                process.kill()
+                process.wait()
     return version.splitlines()[0]
 
 
@@ -124,9 +123,9 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in socks]
 
 
-def status_of(port: int, path: str) -> int:
+def get_status(port: int, path: str) -> int:
     """Send one GET request on a new connection, and return the status."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=READY_SECONDS_MAX)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=READY_TIMEOUT_S)
     try:
         connection.request("GET", path)
         return connection.getresponse().status
@@ -134,16 +133,16 @@ def status_of(port: int, path: str) -> int:
         connection.close()
 
 
-def wait_for(port: int, path: str, status: int, running: subprocess.Popen[bytes], log: Path) -> None:
+def wait_for(port: int, path: str, status: int, process: subprocess.Popen[bytes], log: Path) -> None:
     """Wait until `path` returns `status`. Exit with the log on a timeout or if `lb` exits."""
-    end = time.monotonic() + READY_SECONDS_MAX
-    while time.monotonic() < end and running.poll() is None:
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while time.monotonic() < deadline and process.poll() is None:
         with suppress(OSError):
-            if status_of(port, path) == status:
+            if get_status(port, path) == status:
                 return
         time.sleep(0.02)
     sys.exit(f"{path} did not return status {status}. Log of lb run:\n{log.read_text()}")
 
 
 if __name__ == "__main__":
-    print(prove([os.path.abspath(sys.argv[1]), *sys.argv[2:]]))
+    print(smoke_test([os.path.abspath(sys.argv[1]), *sys.argv[2:]]))

@@ -1,7 +1,7 @@
 """
 Generates the lb(1) man page from the commands' help, so that the two never differ.
 
-    python packaging/manual.py >lb.1
+    python packaging/man_page.py >lb.1
 """
 
 from __future__ import annotations
@@ -25,27 +25,29 @@ def main() -> None:
     lines += ["lb \\- HTTP load balancer with built-in clustering"]
     lines += [".SH SYNOPSIS", ".B lb", ".I COMMAND", "[options] [arguments]", ".SH DESCRIPTION"]
     lines += [*paragraphs(lb.help or ""), ".SH COMMANDS"]
-    for command, context in commands(lb, click.Context(lb, info_name="lb")):
-        lines += described(command, context)
+    for command, context in leaf_commands(lb, click.Context(lb, info_name="lb")):
+        lines += command_section(command, context)
     lines += [".SH FILES", *paragraphs(FILES), ".SH EXIT STATUS"]
     for code, meaning in EXIT_CODE_MEANINGS.items():
         lines += [".TP", f".B {code:d}", meaning]
     click.echo("\n".join(lines))
 
 
-def commands(group: click.Group, context: click.Context) -> Iterator[tuple[click.Command, click.Context]]:
+def leaf_commands(
+    group: click.Group, context: click.Context
+) -> Iterator[tuple[click.Command, click.Context]]:
     """Yield each visible leaf command with its context, depth first."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None, f"{name} is listed"
         inner = click.Context(command, info_name=name, parent=context)
         if isinstance(command, click.Group):
-            yield from commands(command, inner)
+            yield from leaf_commands(command, inner)
         elif not command.hidden:
             yield command, inner
 
 
-def described(command: click.Command, context: click.Context) -> Iterator[str]:
+def command_section(command: click.Command, context: click.Context) -> Iterator[str]:
     """Yield the lines of a command's section: usage, description and options."""
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     yield f'.SS "{escape(usage)}"'
@@ -70,8 +72,8 @@ def paragraphs(text: str) -> Iterator[str]:
 
 def escape(text: str) -> str:
     """Escape text so that troff does not interpret any of it."""
-    plain = text.replace("\\", "\\e").replace("-", "\\-").replace('"', "\\(dq")
-    return f"\\&{plain}" if plain.lstrip()[:1] in {".", "'"} else plain
+    escaped = text.replace("\\", "\\e").replace("-", "\\-").replace('"', "\\(dq")
+    return f"\\&{escaped}" if escaped.lstrip()[:1] in {".", "'"} else escaped
 
 
 if __name__ == "__main__":

@@ -1,0 +1,91 @@
+"""Helpers shared by the release scripts."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+import os
+import re
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+OUT = ROOT / "out/release"
+WORK = ROOT / "out/release-work"
+FILE_OWNERS = {"var/lib/lb": 900}  # UIDs in the image; root owns everything else.
+
+
+def run(*command: str | Path, cwd: Path = ROOT, environ: dict[str, str] | None = None) -> str:
+    """Run a command and return its stdout. Its stderr is passed through. Exit if it fails."""
+    print("+", *command, file=sys.stderr, flush=True)
+    result = subprocess.run(
+        [str(argument) for argument in command],
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+        cwd=cwd,
+        env={**os.environ, "SOURCE_DATE_EPOCH": str(commit_time()), **(environ or {})},
+    )
+    if result.returncode:
+        sys.exit(f"{result.stdout}\n{command[0]} exited with status {result.returncode}")
+    return result.stdout
+
+
+def install(python: Path, *requirements: str | Path) -> None:
+    """Install packages into the environment of `python`, from wheels only."""
+    uv = (Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--python", python)
+    options = ("--only-binary", ":all:", "--link-mode", "copy", "--no-installer-metadata")
+    run(*uv, *options, *requirements)
+
+
+@cache
+def version() -> str:
+    """Return the version from `lb/__init__.py`, its only source."""
+    [declared] = re.findall(r'^__version__ = "(.+)"', (ROOT / "lb/__init__.py").read_text(), re.M)
+    return str(declared)
+
+
+@cache
+def commit_time() -> int:
+    """Return the commit's Unix time, used as every file's mtime for reproducible builds."""
+    command = ["git", "log", "-1", "--format=%ct"]
+    return int(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
+
+
+def sha256_hex(data: bytes) -> str:
+    """Return the SHA-256 digest of `data` in hexadecimal."""
+    return hashlib.sha256(data).hexdigest()
+
+
+def add_file(archive: tarfile.TarFile, name: str, data: bytes) -> None:
+    """Add a file to `archive` from memory."""
+    info = tarfile.TarInfo(name)
+    info.size, info.mtime = len(data), commit_time()
+    archive.addfile(info, io.BytesIO(data))
+
+
+def make_tarball(directory: Path, prefix: str = "") -> bytes:
+    """Return a reproducible tar.gz of a directory, with `prefix` prepended to each name."""
+    stream = io.BytesIO()
+    with tarfile.open(fileobj=stream, mode="w", dereference=False) as archive:
+        for path in sorted(directory.rglob("*")):
+            name = path.relative_to(directory).as_posix()
+            archive.inodes = {}  # type: ignore[attr-defined]  # Store no hard links.
+            info = archive.gettarinfo(path, prefix + name)
+            info.uid = info.gid = FILE_OWNERS.get(name, 0)
+            info.uname = info.gname = ""
+            info.mtime = commit_time()
+            archive.addfile(info, io.BytesIO(path.read_bytes()) if info.isreg() else None)
+    return gzip.compress(stream.getvalue(), 9, mtime=0)
+
+
+def remove_matching(base_dir: Path, patterns: Iterable[str]) -> None:
+    """Remove the paths below `base_dir` that match the glob `patterns`."""
+    for pattern in patterns:
+        matches = [*base_dir.glob(pattern)]
+        run("rm", "-rf", *matches)
