@@ -501,7 +501,7 @@ def test_every_queue_has_a_named_limit() -> None:
 MECHANISMS: dict[str, tuple[str, set[str]]] = {
     "lb.support.log_throttle": (r"(logged|warned|next_log|next_warning)_at\b", set()),
     "lb.support.host_port": (
-        r"""(host|address|endpoint|authority)\b.*\.r(partition|split)\(["']:["']""",
+        r"""(host|address|endpoint|authority)(\.\w+\(\w*\))?\.r(partition|split)\(["']:["']""",
         # Plugins are examples to copy, and this one keeps the brackets of an IPv6 address.
         {"lb/support/host_port.py", "plugins/redirect.py"},
     ),

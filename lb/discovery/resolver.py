@@ -310,7 +310,7 @@ class Resolver:
         resolved = {}
         for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
-            port = "" if is_service(address) else f":{address.rpartition(':')[2]}"
+            port = "" if is_service(address) else f":{split_host_port(address.removeprefix(HTTPS))[1]}"
             if answer := self._addresses.get(_lookup_name(address)):
                 resolved[address] = tuple(f"{scheme}{each}{port}" for each in answer)
         if resolved != self._resolved:

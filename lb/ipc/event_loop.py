@@ -4,8 +4,7 @@ uvloop's `create_connection` starts the TLS handshake one loop iteration before 
 for it. If it is cancelled in between, it closes the socket without notifying its TLS layer. That
 layer then writes to the closed socket, or holds an exception that is never retrieved, and either
 logs a traceback (findings/uvloop-traceback-on-cancelled-tls-connect.sh). Any timeout can cause this,
-also
-inside aiohttp and the Redis client, so the workaround is in the loop and not in each caller.
+also inside aiohttp and the Redis client, so the workaround is in the loop and not in each caller.
 """
 
 from __future__ import annotations
