@@ -33,7 +33,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -45,6 +45,12 @@ demo: run ## Same as `make run`
 
 demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 	@exec $(BIN)/lb demo --cluster
+
+check: $(VENV)/.installed-dev ## Run lint, types and the unit tests (under two minutes; needs no root or system package)
+	@$(MAKE) --no-print-directory --jobs 3 --keep-going --output-sync lint types test-unit
+
+test-unit: $(VENV)/.installed-dev ## Run only the unit tests
+	$(BIN)/python -m pytest --unit --numprocesses 2 --dist loadfile || $(call rerun_failed,$(BIN)/python -m pytest --unit)
 
 test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call rerun_failed,$(BIN)/python -m pytest)

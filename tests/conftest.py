@@ -6,6 +6,7 @@ import asyncio
 import gc
 import inspect
 import os
+import re
 import sys
 import threading
 import traceback
@@ -25,7 +26,7 @@ from lb.ipc.event_loop import EventLoop
 
 HERE = Path(__file__).parent
 
-# The first matching directory or file name determines a test's area. The rest are unit tests.
+# The first matching directory or file name determines a test's area in the summary.
 AREAS = {
     "chaos": "cluster chaos",
     "e2e": "end to end",
@@ -38,6 +39,12 @@ AREAS = {
     "test_package.py": "project and docs",
 }
 UNITS = "unit and properties"
+# `--unit` leaves out these directories, whose tests start processes or wait for real timers,
+INTEGRATION = {
+    "admin", "chaos", "cluster", "control", "e2e", "http2", "simulator", "soak", "supervisor", "wire",
+}  # fmt: skip
+# and any other test file that imports a harness for running Accord or one of its servers.
+HARNESS_IMPORT = re.compile(r"^from (e2e|wire\.harness|admin_harness|store_servers)\b", re.MULTILINE)
 LEFT_SECONDS = 10.0
 ASYNC_SECONDS_MAX = 60.0  # Timeout for one async test.
 SETTLED_SECONDS = 1.0  # Time allowed for closed resources to be released.
@@ -81,8 +88,25 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-def pytest_configure() -> None:
-    """Create the first event loop's global pipe early, so that no test is blamed for it."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option that `make check` uses."""
+    parser.addoption("--unit", action="store_true", help="leave out integration tests and slow tests")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With `--unit`, leave out the integration tests without importing them, which takes time."""
+    if not config.getoption("unit"):
+        return None
+    if collection_path.match("test_*.py") and HARNESS_IMPORT.search(collection_path.read_text()):
+        return True
+    return (collection_path.parent == HERE and collection_path.name in INTEGRATION) or None
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Apply `--unit` to the markers, and prepare the event loop."""
+    if config.getoption("unit"):
+        config.option.markexpr = f"not slow and ({config.option.markexpr or 'not long'})"
+    # Create the first event loop's global pipe early, so that no test is blamed for it.
     uvloop.new_event_loop().close()
 
 
@@ -216,7 +240,7 @@ def area_of(path: Path) -> str:
     for part in path.relative_to(HERE).parts:
         if part in AREAS:
             return AREAS[part]
-    return UNITS
+    return "integration" if path.relative_to(HERE).parts[0] in INTEGRATION else UNITS
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

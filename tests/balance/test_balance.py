@@ -34,6 +34,7 @@ every_policy = pytest.mark.parametrize("policy", POLICIES)
 WEIGHTS = ["a b c", "a=5 b c", "a=2 b=3", "a=10 b", "a=100 b=100 c=200", "a b=0 c=3"]
 
 
+@pytest.mark.slow
 @every_policy
 @pytest.mark.parametrize("weights", WEIGHTS)
 def test_shares_are_weights(policy: str, weights: str) -> None:
@@ -53,6 +54,7 @@ def test_shares_are_weights(policy: str, weights: str) -> None:
     assert furthest_off(served, backends) < bound
 
 
+@pytest.mark.slow
 @every_policy
 @pytest.mark.parametrize("count", [40, 1000])
 def test_shares_follow_weights_in_a_large_pool(policy: str, count: int) -> None:
@@ -78,6 +80,7 @@ def test_shares_follow_weights_in_a_large_pool(policy: str, count: int) -> None:
         assert worst < 5 * sqrt(scatter)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["least_requests", "two_choices", "peak_ewma"])
 @pytest.mark.parametrize("at_once", [2, 5, 20, 100])
 @pytest.mark.parametrize("weights", ["a b c", "a=10 b", "a=5 b c", "a b=2 c=3 d=4 e=5"])

@@ -26,6 +26,7 @@ def run(*arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("config", "workers"), [(VALID, 3), ("[not a config", 0)])
 def test_last_line_reports_the_build_and_the_worker_count(config: str, workers: int, tmp_path: Path) -> None:
     (tmp_path / "lb.toml").write_text(config)

@@ -129,6 +129,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "words"), BAD.values(), ids=BAD)
 def test_invalid_plugin_file_is_reported(folder: ConfigDir, code: str | bytes, words: str) -> None:
     folder.write(code, "p/a.py")

@@ -159,6 +159,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXT, st.dictionaries(TEXT, VALUES, max_size=4), max_size=4))
 def test_written_toml_round_trips(tree: dict[str, Any]) -> None:
     read = tomllib.loads(toml_writer.dumps(tree))

@@ -31,6 +31,7 @@ def parse(data: bytes, method: str) -> tuple[h11.Response, bytes]:
     return response, body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize("status", [200, 204, 304, 308, 400, 404, 405, 408, 413, 414, 431, 502, 503, 504])
 @given(end=st.sampled_from(["ok", *PROXY_ERRORS]), detail=st.text(max_size=80))

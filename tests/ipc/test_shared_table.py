@@ -231,6 +231,7 @@ def hit(descriptor: int, seed: int) -> None:
     assert missed < ROUNDS / 1000, missed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["hammer", "hit"])
 def test_concurrent_processes_never_read_torn_values(memory: int, what: str) -> None:
     command = [sys.executable, "-c", WRITER, what, str(memory)]

@@ -62,6 +62,7 @@ NETWORKS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NETWORKS, st.booleans()), max_size=8), st.integers(0, 255), st.booleans())
 def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool) -> None:
     module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))

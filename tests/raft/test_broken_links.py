@@ -50,6 +50,7 @@ ONE_WAY_OF_THREE = list(subsets((link,) for link in permutations((1, 2, 3), 2)))
 BOTH_WAYS_OF_FIVE = list(subsets((pair, pair[::-1]) for pair in combinations((1, 2, 3, 4, 5), 2)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["raft", "paxos"])
 @pytest.mark.parametrize(
     ("size", "networks"), [(3, ONE_WAY_OF_THREE), (5, BOTH_WAYS_OF_FIVE[::16])], ids=["three", "five"]

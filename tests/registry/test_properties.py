@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -181,6 +182,7 @@ CHANGES_OF_MEMBERS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(COMMANDS, st.integers(1, 2)), max_size=14), st.integers(0, 13))
 def test_commands_give_the_same_result_on_every_member(
     commands: list[tuple[Command, int]], saved_at: int
@@ -218,6 +220,7 @@ def actives(entry: UpstreamEntry) -> int:
     return sum(each.is_active for each in entry.backends.values())
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(COMMANDS, CHANGES_OF_MEMBERS), max_size=14))
 def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
     both = contents = members = Registry("0" * 32)

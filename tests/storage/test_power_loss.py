@@ -182,6 +182,7 @@ def test_script_covers_every_kind_of_step() -> None:
     assert any(line.startswith("unlink snap-") for line in disk.trace)
 
 
+@pytest.mark.slow
 def test_power_cut_before_every_system_call() -> None:
     """T60: covers rotation, snapshots, renames, compaction and the disk reserve."""
     sweep()
