@@ -6,7 +6,7 @@ import asyncio
 import http.client
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 T = TypeVar("T")
 
@@ -15,7 +15,9 @@ STEP_MIN_S, STEP_MAX_S = 0.005, 0.1
 
 
 def until(
-    condition: Callable[[], T], what: str | Callable[[], str] = "the condition", timeout_s: float = TIMEOUT_S
+    condition: Callable[[], T | Literal[False] | None],
+    what: str | Callable[[], str] = "the condition",
+    timeout_s: float = TIMEOUT_S,
 ) -> T:
     """
     Poll until `condition` returns a true value, and return that value.
