@@ -348,7 +348,7 @@ def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
     [
         ("proxy/worker.py", "        metrics, snapshot, tables = fds\n", "        sys.exit(3)\n"),
         ("control/__main__.py", '    daemon_log.start("controller")\n', "    sys.exit(3)\n"),
-        ("cli/run.py", "    refuse_mixtures(", "    ctx.exit(3)\n    refuse_mixtures("),
+        ("cli/run.py", "    validate_run_options(", "    ctx.exit(3)\n    validate_run_options("),
     ],
 )
 def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new: str) -> None:

@@ -166,7 +166,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch frees space for the next one",
-            "lb.cluster.replay:JournalState.apply_record",
+            "lb.cluster.replay:JournalState.apply_batch",
             (("max(before, batch.number)", "batch.number"),),
             (),
         ),
@@ -175,7 +175,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch acts twice",
-            "lb.cluster.replay:JournalState.apply_record",
+            "lb.cluster.replay:JournalState.apply_batch",
             (("if batch.number <= before:", "if batch.number == before:"),),
             (),
         ),

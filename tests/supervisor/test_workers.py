@@ -19,7 +19,7 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
     held = SimpleNamespace(shared=False, for_slot=lambda _: SimpleNamespace(fileno=lambda: 0))
     sockets = SimpleNamespace(bound={":80": held}, listeners=lambda: [":80"])
     instance = SimpleNamespace(slots=slots, sockets=sockets, workers=lambda: [worker])
-    supervisor = SimpleNamespace(send_worker_states=lambda: None)
+    supervisor = SimpleNamespace(report_workers=lambda: None)
 
     WorkerManager(cast(Any, instance), cast(Any, supervisor)).close_accept_queues(range(1, 2))
 

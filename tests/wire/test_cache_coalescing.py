@@ -34,7 +34,7 @@ def prolong_fetches(proxy: Proxy, seconds: float) -> None:
             for exchange in client.exchanges:
                 assert isinstance(exchange, FilterExchange)
                 for stage in exchange.filters:
-                    stage._asked -= seconds  # type: ignore[attr-defined]
+                    stage._fetched_at -= seconds  # type: ignore[attr-defined]
                     if (kept := stage._kept) is not None:  # type: ignore[attr-defined]
                         kept.fetched_at -= seconds
 
