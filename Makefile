@@ -33,7 +33,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -125,7 +125,7 @@ docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tabl
 	$(BIN)/python -m lb.config.reference > docs/reference/config.md
 	PYTHONPATH=tests $(BIN)/python -m admin.role_tables
 
-promises: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
+compat-list: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
 	PYTHONPATH=tests $(BIN)/python -m compat.current
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 

@@ -1,7 +1,7 @@
 """
 List the current public interface, one item per line: a key, path or name, and its type.
 
-`python -m compat.current` (`make promises`) records the list, and later versions are tested against
+`python -m compat.current` (`make compat-list`) records the list, and later versions are tested against
 it.
 """
 
@@ -49,9 +49,7 @@ def recorded() -> dict[str, str]:
 
 def write() -> None:
     """Record the current guarantees."""
-    head = (
-        "# The stable interfaces of 1.0. `make promises` writes this file; test_compatibility.py checks it.\n"
-    )
+    head = "# The stable interfaces of 1.0, written by `make compat-list` and checked by the tests.\n"
     RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
 
 

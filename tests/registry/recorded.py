@@ -1,7 +1,7 @@
 """
 Records the registry's disk and wire formats in `recorded.json`.
 
-`make promises` adds new entries but leaves changed ones, so `test_recorded` keeps failing. Until
+`make compat-list` adds new entries but leaves changed ones, so `test_recorded` keeps failing. Until
 the first release, delete the file first if the change is intended.
 """
 
