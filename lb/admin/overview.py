@@ -36,6 +36,7 @@ from lb.admin.reads import (
 )
 from lb.admin.recent_stats import PROBLEMS_MAX, RecentStats
 from lb.admin.traffic import (
+    STATUS_CLASSES,
     CounterSample,
     SampleInterval,
     TrafficHistory,
@@ -43,7 +44,11 @@ from lb.admin.traffic import (
     traffic_rates,
 )
 from lb.cluster.status import ClusterStatus
-from lb.registry import BackendEntry, UpstreamEntry
+from lb.config.schema import Config, Route
+from lb.config.value_types import Percentage
+from lb.http.value_patterns import mask_pattern
+from lb.ipc.worker_config import runtime_shares
+from lb.registry import BackendEntry, Split, UpstreamEntry
 from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -56,6 +61,7 @@ CACHED_MAX: Final = 16
 DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
 VIEW_TIMEOUT_S: Final = 2.0
+CACHE_HITS: Final = ("hit", "collapsed", "stale")  # The results that count as hits.
 
 
 Builder = Callable[[ClusterStatus, MetricsSnapshot], Any]  # Builds a response; runs in a thread.
@@ -190,6 +196,7 @@ class OverviewHandlers:
             "alarms": self._alarms.to_dicts(cluster, reading),
             "listeners": list(_listener_rows(instance, span)),
             "routes": list(_route_rows(instance, span)),
+            "cache": _cache_overview(instance, span),
             "upstreams": upstreams,
         }
         return orjson.dumps(data).decode()
@@ -266,6 +273,7 @@ class _BackendTable:
         self._rates = span.rates("lb_backend_requests_total", *both)
         self._failing = _failure_counts(span.rates)
         self._counts = self._reading.sum_by("lb_backend_requests_total", *both)
+        self._responses = self._reading.sum_by("lb_backend_requests_total", *both, "code")
         self._errors = _failure_counts(self._reading.sum_by)
         self._retries = self._reading.sum_by("lb_retries_total", *both)
         self._ejections = self._reading.sum_by("lb_ejections_total", *both)
@@ -334,6 +342,7 @@ class _BackendTable:
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
             "requests": int(self._counts.get(row_key, 0)),
+            "responses": {code: int(self._responses.get((*row_key, code), 0)) for code in STATUS_CLASSES},
             "errors": int(self._errors.get(row_key, 0)),
             "retries": int(self._retries.get(row_key, 0)),
             "ejections": int(self._ejections.get(row_key, 0)),
@@ -363,6 +372,7 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[ap
             "name": name,
             "addresses": list(listener.address),
             "tls": bool(listener.tls),
+            "plugins": [each.use for each in (*instance.config.plugins.use, *listener.plugins)],
             "connections": int(reading.total("lb_connections", listener=name)),
             "connections_max": listener.limits.connections,
             "refused": int(reading.total("lb_connections_refused_total", listener=name)),
@@ -381,25 +391,82 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
         name, upstream, _ = key
         codes.setdefault((name, "" if name else upstream), {})[key] = rate
     cached = cache_hit_rates(span)
-    known = instance.config.route
+    config, splits = instance.config, instance.store.registry.splits  # A reload may replace them.
+    known = config.route
     unrouted = sorted(upstream for name, upstream in codes if not name)
     rows = [(name, "") for name in known] + [("", upstream) for upstream in unrouted]
     for name, upstream in rows:
         route = known.get(name)
         labels = {"route": name} | ({} if name else {"upstream": upstream})
+        to = route.upstream_names() if route is not None else [upstream] if upstream else []
+        split = None if route is None else _active_split(config, name, splits.get(name))
         yield {
             "name": name,
-            "to": route.upstream_names() if route is not None else [upstream] if upstream else [],
+            "to": to if split is None else list(split["shares"]),
+            "match": [] if route is None else describe_match(route),
+            "plugins": [] if route is None else [each.use for each in route.plugins],
+            "split": split,
             **rates_by_status_class(codes.get((name, upstream), {})),
             "kept": cached.get(name, 0.0),
             **span.latency(**labels),
         }
 
 
+def _active_split(config: Config, name: str, split: Split | None) -> api.ActiveSplit | None:
+    """Return the split that workers apply to a route, without the upstreams that receive nothing."""
+    route, runtime = config.route[name], runtime_shares(name, split, config)
+    shares = dict(runtime) or route.upstream
+    if not isinstance(shares, dict):
+        return None
+    return {
+        "shares": {upstream: Percentage().serialize(share) for upstream, share in shares.items() if share},
+        "by": route.split_by,
+        "source": "api" if runtime else "file",
+    }
+
+
+def describe_match(route: Route) -> list[str]:
+    """Describe each of a route's conditions, without values that could be credentials."""
+    lists = {"listener": route.listener, "host": route.host, "path": route.path, "method": route.method}
+    tables = {"header": route.header, "cookie": route.cookie, "query": route.query}
+    return [
+        *(f"{key} {' or '.join(values)}" for key, values in lists.items() if values),
+        *(
+            f"{key} {name} = {mask_pattern(pattern)}"
+            for key, table in tables.items()
+            for name, pattern in table.items()
+        ),
+    ]
+
+
+def _cache_overview(instance: ControllerApi, span: SampleInterval) -> api.CacheOverview:
+    reading, rates = span.now.reading, cache_hit_rates(span)
+    results: dict[str, dict[str, int]] = {
+        name: {} for name, route in instance.config.route.items() if route.cache is not None
+    }
+    for (name, result), count in reading.sum_by("lb_cache_requests_total", "route", "result").items():
+        if name in results and count:
+            results[name][result] = int(count)
+    return {
+        "bytes": int(reading.total("lb_cache_bytes")),
+        "bytes_max": instance.config.cache.memory,
+        "evicted": int(reading.total("lb_cache_evicted_total")),
+        "routes": [
+            {"name": name, "results": each, "hit_ratio": _hit_ratio(each), "hits_per_s": rates.get(name, 0.0)}
+            for name, each in results.items()
+        ],
+    }
+
+
+def _hit_ratio(results: Mapping[str, int]) -> float | None:
+    hits = sum(results.get(each, 0) for each in CACHE_HITS)
+    return round(hits / sum(results.values()), 3) if results else None
+
+
 def cache_hit_rates(span: SampleInterval) -> dict[str, float]:
     """Return the requests per second served from the cache, by route."""
     found: dict[str, float] = {}
     for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():
-        if result in ("hit", "collapsed", "stale"):
+        if result in CACHE_HITS:
             found[route] = round(found.get(route, 0.0) + rate, 2)
     return found

@@ -98,7 +98,7 @@ def _print_request_record(data: dict[str, Any]) -> None:
     by = f"{data['listener']} over {data['proto']}"
     echo(f"received  {data['ts']}, from {data['client']}, on listener {by}")
     echo(f"instance  {data['node']}, worker {data['worker']}")
-    echo(f"response  {data['status']}, {data['outcome']}, in {data['duration_ms']:.1f} ms")
+    echo(f"response  {data['status']}, {_format_outcome(data)}, in {data['duration_ms']:.1f} ms")
     if data.get("plugin"):
         echo(f"plugin    {data['plugin']} sent the response")
     if data.get("cache"):
@@ -107,12 +107,18 @@ def _print_request_record(data: dict[str, Any]) -> None:
     echo(f"route     {data['route'] or 'none'}{reason}")
     for attempt in data["tries"]:
         at = f" at {attempt['endpoint']}" if "endpoint" in attempt else ""
-        echo(
-            f"attempt   {attempt['backend']}{at}: {attempt['outcome']} after {attempt['duration_ms']:.1f} ms"
-        )
+        outcome = "responded" if attempt["outcome"] == "ok" and data["status"] >= 400 else attempt["outcome"]
+        echo(f"attempt   {attempt['backend']}{at}: {outcome} after {attempt['duration_ms']:.1f} ms")
     if data["upstream"] and data["candidates"]:
         echo(f"upstream  {data['upstream']}, {_format_balancing(data)}; backends at the time of the request:")
         _print_candidates(data)
+
+
+def _format_outcome(data: dict[str, Any]) -> str:
+    """Return a request's outcome. "ok" means "sent in full", which would mislead next to an error status."""
+    if data["outcome"] != "ok" or data["status"] < 400:
+        return str(data["outcome"])
+    return "error from the backend" if data["backend"] else "error response"
 
 
 def _format_cache_entry(worker: dict[str, Any]) -> str:

@@ -204,10 +204,15 @@ def _build_route(name: str, route: schema.Route, path: str | None, node: schema.
 
 
 def _apply_split(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
-    """Apply a runtime traffic split, unless it refers to an upstream that is not in this config."""
-    if split is None or route.respond or not all(n in config.upstream for n, _ in split.shares):
-        return route
-    return replace(route, upstream=None, split=split.shares)
+    shares = runtime_shares(route.name, split, config)
+    return replace(route, upstream=None, split=shares) if shares else route
+
+
+def runtime_shares(route: str, split: Split | None, config: schema.Config) -> tuple[tuple[str, float], ...]:
+    """Return the shares of a route's runtime traffic split, or () if this config cannot apply it."""
+    if split is None or config.route[route].respond or not all(n in config.upstream for n, _ in split.shares):
+        return ()
+    return split.shares
 
 
 def has_health_check(health: schema.Health | None) -> bool:

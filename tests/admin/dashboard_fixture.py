@@ -81,6 +81,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
         "requests_per_s": requests_per_s,
         "failures_per_s": 0.0,
         "requests": round(requests_per_s * 86_000),
+        "responses": {name: round(n) for name, n in rates(requests_per_s * 86_000, 0.0).items()},
         "errors": 3,
         "retries": 2,
         "ejections": 0,
@@ -160,6 +161,7 @@ def listener(name: str, address: str, connections: int, total: float) -> JsonDic
         "name": name,
         "addresses": [address],
         "tls": name == "secure",
+        "plugins": ["request_id"],
         "connections": connections,
         "connections_max": 10_000,
         "refused": 0,
@@ -169,6 +171,19 @@ def listener(name: str, address: str, connections: int, total: float) -> JsonDic
         "bytes_in": round(total * 600),
         "bytes_out": round(total * 21_000),
     }
+
+
+def route(name: str, total: float, p50_ms: float, p99_ms: float, *match: str, **more: Any) -> JsonDict:
+    """One route, which leads to the upstream of the same name unless `more` overrides that."""
+    plain = {"name": name, "to": [name], "match": match, "plugins": [], "split": None, "kept": 0.0}
+    return {**plain, **rates(total), "p50_ms": p50_ms, "p99_ms": p99_ms, **more}
+
+
+def cache() -> JsonDict:
+    """A cache that one route uses."""
+    results = {"hit": 18_100_000, "stale": 9_200, "collapsed": 31_000, "miss": 2_400_000, "pass": 51_000_000}
+    shop = {"name": "shop", "results": results, "hit_ratio": 0.254, "hits_per_s": 212.6}
+    return {"bytes": 41_300_000, "bytes_max": 64 << 20, "evicted": 1204, "routes": [shop]}
 
 
 def certificate(days: int, *names: str) -> JsonDict:
@@ -215,6 +230,8 @@ def standing() -> JsonDict:
 
 def overview() -> JsonDict:
     """The overview of a sample shop."""
+    canary = {"shares": {"api": "90%", "search": "10%"}, "by": "request", "source": "api"}
+    api = {"to": ["api", "search"], "split": canary, "plugins": ["jwt", "rate_limit"]}
     return {
         **standing(),
         "cluster": group(),
@@ -226,14 +243,12 @@ def overview() -> JsonDict:
             listener("secure", "0.0.0.0:443", 2183, 1050.8),
         ],
         "routes": [
-            {"name": name, "to": to, **rates(total), "kept": kept, "p50_ms": p50, "p99_ms": p99}
-            for name, to, total, kept, p50, p99 in (
-                ("shop", ["shop"], 836.5, 212.6, 5.9, 44.0),
-                ("api", ["api"], 193.8, 0.0, 11.1, 92.0),
-                ("search", ["search"], 32.6, 0.0, 8.4, 61.0),
-                ("to-https", [], 12.1, 0.0, 0.1, 0.2),
-            )
+            route("shop", 836.5, 5.9, 44.0, "host shop.example", kept=212.6, plugins=["compress"]),
+            route("api", 193.8, 11.1, 92.0, "host api.shop.example", "path /v1/", **api),
+            route("search", 32.6, 8.4, 61.0, "path /search", "query q = *"),
+            route("to-https", 12.1, 0.1, 0.2, "listener web", to=[], plugins=["redirect"]),
         ],
+        "cache": cache(),
         "upstreams": upstreams(),
     }
 

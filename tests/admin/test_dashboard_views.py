@@ -82,7 +82,7 @@ def test_every_view_fits_and_is_rendered(
             view.expect_text(f"#view-{name}", shows)
             assert not view.is_wider_than_the_screen()
             assert view.tab.evaluate("scrollY") == 0, "its top is to be seen"
-            if name in ("overview", "upstreams"):
+            if name in ("overview", "upstreams") or (name, size, scheme) == ("traffic", "wide", "light"):
                 view.expect_text("#tiles", "1,063")
                 expect(view.tab.locator("#events-state")).to_have_text(
                     re.compile("connected|connection lost"), timeout=PATIENCE_MS
@@ -137,6 +137,52 @@ def test_outlier_backend_is_highlighted(view: View) -> None:
     view.expect_text(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
 
     expect(view.tab.locator("td.odd")).to_have_text(["46 ms"])
+
+
+def test_routes_cache_and_status_classes_are_shown(view: View) -> None:
+    view.open("traffic")
+    api = view.tab.locator("#routes tr", has_text="api.shop.example")
+    view.expect_text(api, "to api 90%, search 10% (split by request, set at runtime)")
+    expect(api.locator("[data-title=Match] div")).to_have_text(["host api.shop.example", "path /v1/"])
+    expect(api.locator("[data-title=Plugins] div")).to_have_text(["jwt", "rate_limit"])
+    view.expect_text("#cache-facts", "39.4 MiB of 64.0 MiB")
+    expect(view.tab.locator("#cache td")).to_have_text(
+        ["shop", "25 %", "213", "18.1M", "9,200", "31,000", "0", "2.40M", "51.0M"]
+    )
+
+    view.open("upstreams")
+    view.expect_text(view.row("shop-1"), "2xx 17M")
+    expect(view.row("shop-1").locator(".classes span")).to_have_text(
+        ["2xx 17M", "3xx 731K", "4xx 548K", "5xx 0"]
+    )
+    assert view.errors == []
+
+
+def test_charts_have_labelled_axes(view: View, fake: SampleAdmin) -> None:
+    end = datetime(2026, 2, 3, 12, 5, tzinfo=UTC).timestamp()
+    history = dashboard_fixture.history()
+    points = [[end + point[0] - history["points"][-1][0], *point[1:]] for point in history["points"]]
+    fake.says("GET /v1/traffic", history | {"points": points})
+    view.open()
+
+    view.expect_text("#by-class .y-title", "requests/s")
+    view.expect_text("#times .y-title", "milliseconds")
+    expect(view.tab.locator("#by-class .y-axis span")).to_have_text(["1,200", "900", "600", "300", "0"])
+    expect(view.tab.locator("#times .x-axis span")).to_have_text(["11:15", "11:30", "11:45", "12:00"])
+
+
+def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAdmin) -> None:
+    failed = dashboard_fixture.exchange(1, "/broken", 500, "ok")
+    tried = {"backend": "b", "address": "b:80", "reason": "healthy", "eligible": True, "tried": "ok"}
+    fake.says("GET /v1/requests", {"requests": [failed]})
+    fake.says(f"GET /v1/requests/{failed['id']}", failed | {"candidates": [tried]})
+    view.open("requests")
+    view.expect_text("#failed", "error from the backend")
+
+    view.click("GET api.shop.example/broken")
+
+    view.expect_text("dialog", "500, error from the backend")
+    assert not re.search(r"\bok\b", view.tab.inner_text("body"))
 
 
 def test_charts_start_at_their_first_data_point(view: View, fake: SampleAdmin) -> None:

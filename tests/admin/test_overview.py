@@ -12,11 +12,14 @@ from typing import Any
 
 import pytest
 from admin_harness import AdminHarness, admin_harness_in
+from click.testing import CliRunner
 
 from admin import dashboard_fixture
 from lb.admin import metrics
-from lb.admin.overview import CachedResponse, OverviewHandlers, cache_hit_rates
+from lb.admin.overview import CachedResponse, OverviewHandlers, cache_hit_rates, describe_match
 from lb.admin.traffic import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
+from lb.cli.root import lb
+from lb.config.schema import Route
 from lb.model import Health
 from lb.support import tasks
 from lb.telemetry.exposition import render_metrics, wants_openmetrics
@@ -73,6 +76,36 @@ def test_a_backend_that_returns_500_has_errors(office: AdminHarness) -> None:
 
     assert [each["errors"] for each in app["backends"]] == [3, 0]
     assert app["errors"] == 3
+    assert app["backends"][0]["responses"] == {"2xx": 1, "3xx": 0, "4xx": 0, "5xx": 2}
+
+
+def test_route_row_follows_a_runtime_split(office: AdminHarness) -> None:
+    def row() -> tuple[object, object]:
+        [found] = [each for each in office.get("/v1/overview").plain["routes"] if each["name"] == "images"]
+        return found["to"], found["split"]
+
+    def run(*words: str) -> None:
+        assert CliRunner().invoke(lb, ["split", *words], env={"LB_ADMIN": office.address}).exit_code == 0
+
+    assert row() == (["images"], None)
+    run("set", "images", "app=100%", "images=0%")
+    assert row() == (["app"], {"shares": {"app": "100%"}, "by": "client_ip", "source": "api"})
+    run("reset", "images")
+    assert row() == (["images"], None)
+
+
+def test_match_rule_is_described_without_credentials() -> None:
+    conditions = {
+        "path": ["/a/", "=/b"],
+        "header": {"x-key": "0123456789abcdef" * 2},
+        "cookie": {"beta": "1"},
+    }
+
+    assert describe_match(Route.model_validate({**conditions, "upstream": "app"})) == [
+        "path /a/ or =/b",
+        "header x-key = ***",
+        "cookie beta = 1",
+    ]
 
 
 def test_callers_share_a_response_until_something_changes(

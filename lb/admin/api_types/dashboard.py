@@ -1,7 +1,7 @@
 """Responses for the dashboard and `lb top`. The compatibility guarantee does not cover them."""
 
 from collections.abc import Sequence
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from lb.admin.api_types.cluster import ClusterDetails
 from lb.admin.api_types.instance import Alarm, InstanceSummary, TrafficProblems
@@ -45,22 +45,57 @@ class OverviewTraffic(TrafficRates, Percentiles, TrafficProblems):
 
 
 class ListenerRow(ClientRates):
-    """A listener and its traffic. Rates are per second."""
+    """A listener and its traffic. Rates are per second. `plugins` includes the global plugins."""
 
     name: str
     addresses: list[str]
     tls: bool
+    plugins: list[str]
     connections_max: int | None
     refused: int
     limited: int
 
 
+class ActiveSplit(TypedDict):
+    """The traffic split that a route uses now. `by` is the route's `split_by` setting."""
+
+    shares: dict[str, str]
+    by: str
+    source: Literal["api", "file"]
+
+
 class RouteRow(StatusRates, Percentiles):
-    """A route and its traffic. `to` lists its upstreams, and `kept` is cache hits per second."""
+    """
+    A route and its traffic.
+
+    `to` lists the upstreams that receive its requests now, `match` describes its conditions, and
+    `kept` is cache hits per second.
+    """
 
     name: str
     to: list[str]
+    match: list[str]
+    plugins: list[str]
+    split: ActiveSplit | None
     kept: float
+
+
+class CacheRow(TypedDict):
+    """A route's use of the cache. `results` and `hit_ratio` (0 to 1) cover the instance's uptime."""
+
+    name: str
+    results: dict[str, int]
+    hit_ratio: float | None
+    hits_per_s: float
+
+
+class CacheOverview(TypedDict):
+    """The cache's size, its number of evicted responses, and the routes that use it."""
+
+    bytes: int
+    bytes_max: int
+    evicted: int
+    routes: list[CacheRow]
 
 
 class HealthRow(Usability):
@@ -72,10 +107,16 @@ class HealthRow(Usability):
 
 
 class BackendRow(BackendSummary, HealthRow, Percentiles):
-    """A backend and its traffic. `unlike` describes, by field, how it differs from the others."""
+    """
+    A backend and its traffic.
+
+    `unlike` describes, by field, how it differs from the others. `responses` counts its responses
+    by status class.
+    """
 
     key: str
     unlike: dict[str, str]
+    responses: dict[str, int]
     requests_per_s: float
     failures_per_s: float
     retries: int
@@ -105,6 +146,7 @@ class Overview(InstanceSummary, Revision):
     alarms: list[Alarm]
     listeners: list[ListenerRow]
     routes: list[RouteRow]
+    cache: CacheOverview
     upstreams: list[UpstreamRow]
 
 

@@ -6,6 +6,8 @@ import { clock, make, setText } from "./page.js";
 const SVG = "http://www.w3.org/2000/svg";
 const WIDTH = 360;
 const HEIGHT = 100;
+const STEPS = 4; // Intervals on the vertical axis.
+const TIME_LABELS_MAX = 5;
 
 function svg(tag, attributes) {
   const made = document.createElementNS(SVG, tag);
@@ -13,9 +15,10 @@ function svg(tag, attributes) {
   return made;
 }
 
-// `series`: { name, tone, stacked, of: (point) => number or null }. `say` formats a value.
+// `series`: { name, tone, stacked, of: (point) => number or null }. `say` formats a value,
+// and `unit` labels the vertical axis.
 export class Chart {
-  constructor(home, title, series, say) {
+  constructor(home, title, unit, series, say) {
     this.series = series;
     this.say = say;
     this.points = [];
@@ -25,21 +28,21 @@ export class Chart {
     });
     this.cursor = svg("line", { y1: 0, y2: HEIGHT, class: "cursor" });
     this.shapes = series.map((each) => svg(each.stacked ? "polygon" : "polyline", { class: each.tone }));
-    for (const share of [0.25, 0.5, 0.75]) {
-      this.drawing.append(svg("line", {
-        x1: 0, x2: WIDTH, y1: HEIGHT * share, y2: HEIGHT * share, class: "grid",
-      }));
+    for (let step = 0; step < STEPS; step += 1) {
+      const y = (HEIGHT * step) / STEPS;
+      this.drawing.append(svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y, class: "grid" }));
     }
     this.marks = svg("g", { class: "marks" });
     this.drawing.append(...this.shapes, this.marks, this.cursor);
-    this.top = make("span", "top faint");
+    this.yAxis = make("div", "y-axis", ...Array.from({ length: STEPS + 1 }, () => make("span")));
+    this.xAxis = make("div", "x-axis");
     this.when = make("span", "faint");
     this.values = series.map(() => make("b"));
     this.legend = make("p", "legend", ...series.map((each, i) =>
       make("span", each.tone, make("span", "dot"), ` ${each.name} `, this.values[i])), this.when);
-    this.axis = make("p", "axis faint", make("span"), make("span", "", "now"));
     home.replaceChildren(make("h3", "", title), this.legend,
-      make("div", "plot", this.top, this.drawing), this.axis);
+      make("div", "plot", make("span", "y-title", unit), this.yAxis, this.drawing, this.xAxis,
+        make("span", "x-title", "time (UTC)")));
     this.drawing.addEventListener("pointermove", (event) => {
       const box = this.drawing.getBoundingClientRect();
       this.point((event.clientX - box.left) / box.width);
@@ -60,10 +63,10 @@ export class Chart {
       return sums[i];
     }));
     const highest = Math.max(0, ...lines.flat().filter((value) => value !== null));
-    const top = roundUp(highest);
+    const top = roundUp(highest / STEPS) * STEPS;
     this.slots = Math.max(points.length, 30);
     const place = (value, i) =>
-      `${this.x(i).toFixed(1)},${(HEIGHT - (value / top) * (HEIGHT - 2)).toFixed(1)}`;
+      `${this.x(i).toFixed(1)},${(HEIGHT - (value / top) * HEIGHT).toFixed(1)}`;
     // A point covers the interval that ends at it, so even a single point is visible.
     const places = (line) => [...line.slice(0, 1), ...line].map((value, at) =>
       (value === null ? "" : place(value, at - 1))).filter(Boolean);
@@ -81,9 +84,22 @@ export class Chart {
         const x = this.x(points.length - 1 - (points.at(-1).at - at) / seconds);
         return svg("line", { x1: x, x2: x, y1: 0, y2: HEIGHT });
       }));
-    setText(this.top, highest ? this.say(top) : "");
-    setText(this.axis.firstElementChild, `${Math.round((this.slots * seconds) / 60)} min ago`);
+    [...this.yAxis.children].forEach((label, i) => setText(label,
+      ((top * (STEPS - i)) / STEPS).toLocaleString("en", { maximumSignificantDigits: 3 })));
+    this.labelTimes(points.at(-1)?.at ?? Date.now() / 1000, this.slots * seconds);
     this.point(this.at);
+  }
+
+  // Label round minutes in the `duration` seconds before the Unix time `end`.
+  labelTimes(end, duration) {
+    const step = [60, 120, 300, 600].find((each) => duration / each <= TIME_LABELS_MAX) ?? 900;
+    const labels = [];
+    for (let at = Math.ceil((end - duration) / step) * step; at <= end; at += step) {
+      const label = make("span", "", clock(at).slice(0, 5));
+      label.style.left = `${100 * (1 - (end - at) / duration)}%`;
+      labels.push(label);
+    }
+    this.xAxis.replaceChildren(...labels);
   }
 
   x(i) {
@@ -110,7 +126,7 @@ export class Chart {
 function roundUp(value) {
   if (value <= 0) return 1;
   const step = 10 ** Math.floor(Math.log10(value));
-  return [1, 1.2, 1.5, 2, 3, 4, 5, 6, 8, 10].map((each) => each * step).find((each) => each >= value) ?? value;
+  return [1, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10].map((each) => each * step).find((each) => each >= value) ?? value;
 }
 
 export function sparkline() {

@@ -129,6 +129,19 @@ export function nameCell(tell) {
   };
 }
 
+// A cell with one line for each string that `tell` returns.
+export function listCell(tell) {
+  return (cell) => {
+    let shown = null;
+    return (item) => {
+      const lines = tell(item);
+      if (lines.join("\n") === shown) return;
+      shown = lines.join("\n");
+      cell.replaceChildren(...(lines.length ? lines : ["–"]).map((line) => make("div", "", line)));
+    };
+  };
+}
+
 // A cell with a coloured dot, a status label, and a line of detail below them.
 export function wordCell(tell) {
   return (cell) => {
@@ -211,6 +224,8 @@ export function time(at) {
 export function clock(at) {
   return time(at).slice(11);
 }
+
+export const STATUS_CLASSES = ["2xx", "3xx", "4xx", "5xx"];
 
 export function sumOf(rates) {
   return rates["2xx"] + rates["3xx"] + rates["4xx"] + rates["5xx"];

@@ -9,6 +9,17 @@ const BRIEF = 5;
 
 let askedAt = -Infinity;
 
+// The outcome "ok" means only that the response was sent in full, which would mislead next to an
+// error status. In that case, name the source of the error instead.
+function outcomeOf({ status, outcome, backend, plugin, cache }) {
+  if (outcome !== "ok" || status < 400) return outcome.replaceAll("_", " ");
+  if (plugin) return `error from plugin ${plugin}`;
+  if (cache === "hit" || cache === "collapsed") return "error from the cache";
+  return backend ? "error from the backend" : "error from the route";
+}
+
+const attemptOutcome = (outcome) => (outcome === "ok" ? "responded" : outcome.replaceAll("_", " "));
+
 const columns = [
   { title: "Time", show: (each) => ago(Date.parse(each.ts) / 1000) },
   {
@@ -28,7 +39,7 @@ const columns = [
     title: "Status",
     fill: wordCell((each) => [String(each.status), each.status >= 500 ? "bad" : "warn", ""]),
   },
-  { title: "Outcome", show: (each) => each.outcome.replaceAll("_", " ") },
+  { title: "Outcome", show: outcomeOf },
   { title: "Upstream", show: (each) => each.upstream || "–" },
   { title: "Attempts", className: "reason", show: (each) => each.tries.map((tried) => tried.endpoint ?? tried.backend).join(", ") || "none" },
   { title: "Duration", number: true, show: (each) => millis(each.duration_ms) },
@@ -79,12 +90,12 @@ function show(title, told) {
     id: told.id,
     client: told.proto ? `${told.client} (${told.proto})` : told.client,
     instance: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
-    response: told.id ? `${told.status}, ${told.outcome.replaceAll("_", " ")}, in ${millis(told.duration_ms)}` : told.status,
+    response: told.id ? `${told.status}, ${outcomeOf(told)}, in ${millis(told.duration_ms)}` : told.status,
     route: told.route || "none",
     reason: told.reason || null,
     upstream: told.upstream,
     ...Object.fromEntries((told.tries ?? []).map((tried, i) =>
-      [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${tried.outcome.replaceAll("_", " ")} after ${millis(tried.duration_ms)}`])),
+      [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${attemptOutcome(tried.outcome)} after ${millis(tried.duration_ms)}`])),
   });
   const candidates = new Table("Candidates", [
     { title: "Backend", className: "name", show: (each) => each.backend },
@@ -92,7 +103,7 @@ function show(title, told) {
       title: told.id ? "Eligible at the time" : "Eligible",
       className: "reason",
       fill: wordCell((each) => [each.reason, each.eligible ? "good" : "warn",
-        each.tried ? `attempt outcome: ${each.tried.replaceAll("_", " ")}` : ""]),
+        each.tried ? `attempt outcome: ${attemptOutcome(each.tried)}` : ""]),
     },
   ], (each) => each.backend + each.address);
   candidates.update(told.candidates);

@@ -1,9 +1,10 @@
-// The traffic view: summary tiles, the last hour, listeners, routes, splits and certificates.
+// The traffic view: summary tiles, the last hour, listeners, routes, splits, the cache and certificates.
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Chart, sparkline } from "./charts.js";
 import {
-  Table, button, byId, count, make, millis, nameCell, number, octets, setText, span, sumOf, time, wordCell,
+  STATUS_CLASSES, Table, button, byId, count, facts, listCell, make, millis, nameCell, number, octets, setText, span,
+  sumOf, time, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
 import { isInOrder, toneOf } from "./upstreams.js";
@@ -41,6 +42,12 @@ const listeners = new Table("Listeners", [
     className: "name",
     fill: nameCell((each) => [each.name, `${each.addresses.join(", ")}${each.tls ? " · TLS" : ""}`]),
   },
+  {
+    title: "Plugins",
+    className: "list",
+    hint: "Plugins that run for every request on this listener, before those of its route",
+    fill: listCell((each) => each.plugins),
+  },
   { title: "Connections", number: true, show: (each) => count(each.connections) },
   { title: "Limit", number: true, less: true, show: (each) => count(each.connections_max) },
   ...CLASSES,
@@ -51,15 +58,23 @@ const listeners = new Table("Listeners", [
   { title: "Over limit", number: true, show: (each) => count(each.limited) },
 ], (each) => each.name, "No listener in the config.");
 
+function destinationOf({ name, to, split }) {
+  if (!split) return to.length ? `to ${to.join(", ")}` : name ? "served by Accord" : "not found";
+  const shares = Object.entries(split.shares).map(([upstream, share]) => `${upstream} ${share}`);
+  return `to ${shares.join(", ")} (split by ${split.by}${split.source === "api" ? ", set at runtime" : ""})`;
+}
+
 const routes = new Table("Routes", [
   {
     title: "Route",
     className: "name",
     fill: nameCell((each) => [
       each.name || "no route",
-      each.to.length ? `to ${each.to.join(", ")}` : each.name ? "served by Accord" : "not found",
+      destinationOf(each),
     ]),
   },
+  { title: "Match", className: "list", fill: listCell((each) => (each.name && !each.match.length ? ["all requests"] : each.match)) },
+  { title: "Plugins", className: "list", hint: "The route's plugins, in the order in which they run", fill: listCell((each) => each.plugins) },
   ...CLASSES,
   { title: "Cache hits", number: true, less: true, hint: "Percentage of requests served from the cache", show: (each) => shareOf(each.kept, sumOf(each)) },
   { title: "p50", number: true, show: (each) => millis(each.p50_ms) },
@@ -77,6 +92,28 @@ const routes = new Table("Routes", [
     },
   },
 ], (each) => `${each.name}/${each.name ? "" : each.to.join()}`, "No requests yet.", (each) => !each["5xx"]);
+
+const CACHE_RESULTS = [
+  ["hit", "Hits", "Served from a fresh cached response"],
+  ["stale", "Stale", "Served from an expired cached response"],
+  ["collapsed", "Collapsed", "Served from the response to a concurrent request"],
+  ["revalidated", "Revalidated", "Served from the cache after the backend returned 304"],
+  ["miss", "Misses", "Not in the cache, and forwarded to a backend"],
+  ["pass", "Bypassed", "Not eligible for caching"],
+];
+
+const cache = new Table("Cache", [
+  { title: "Route", className: "name", show: (each) => each.name },
+  {
+    title: "Hit ratio",
+    number: true,
+    hint: "Percentage of requests since the instance started that were hits, stale or collapsed",
+    show: ({ hit_ratio: ratio }) => (ratio === null ? "–" : `${Math.round(100 * ratio)} %`),
+  },
+  { title: "Hits/s", number: true, show: (each) => number(each.hits_per_s) },
+  ...CACHE_RESULTS.map(([result, title, hint]) =>
+    ({ title, hint, number: true, show: (each) => count(each.results[result]) })),
+], (each) => each.name, "No route uses the cache. To enable it, set cache = true on a route.");
 
 const certificates = new Table("Certificates", [
   { title: "Names", className: "name", show: (each) => (each.names ?? []).join(", ") || each.cert },
@@ -122,6 +159,7 @@ const summary = new Table("Upstreams", [
 export function placeTraffic() {
   byId("listeners").append(listeners.element);
   byId("routes").append(routes.element);
+  byId("cache").append(cache.element);
   byId("certificates").append(certificates.element);
   byId("summary").append(summary.element);
 }
@@ -130,6 +168,11 @@ export function drawTraffic(overview) {
   upstreamNames = overview.upstreams.map((each) => each.name);
   listeners.update(overview.listeners);
   routes.update(overview.routes);
+  cache.update(overview.cache.routes);
+  facts("cache-facts", {
+    memory: `${octets(overview.cache.bytes)} of ${octets(overview.cache.bytes_max)}`,
+    "evicted responses": count(overview.cache.evicted),
+  });
   certificates.update(overview.certificates);
   summary.update(overview.upstreams);
   drawTiles(overview);
@@ -187,9 +230,9 @@ export async function followHistory() {
     [ask("/v1/traffic"), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
   charts ??= [
-    new Chart(byId("by-class"), "Requests per second", ["2xx", "3xx", "4xx", "5xx"].map((name) =>
+    new Chart(byId("by-class"), "Requests per second", "requests/s", STATUS_CLASSES.map((name) =>
       ({ name, tone: `of-${name}`, stacked: true, of: (point) => point[name] })), number),
-    new Chart(byId("times"), "Request duration", ["p50", "p99"].map((name) =>
+    new Chart(byId("times"), "Request duration", "milliseconds", ["p50", "p99"].map((name) =>
       ({ name, tone: `of-${name}`, of: (point) => point[`${name}_ms`] })), millis),
   ];
   for (const chart of charts) chart.draw(points, seconds, changes);

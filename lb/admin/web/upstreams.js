@@ -2,8 +2,8 @@
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import {
-  Table, ago, button, byId, count, facts, firstOf, make, millis, nameCell, number, setText, span, sumOf, time, whose,
-  wordCell,
+  STATUS_CLASSES, Table, ago, button, byId, count, facts, firstOf, make, millis, nameCell, number, setText, span, sumOf,
+  time, whose, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
 
@@ -126,7 +126,13 @@ function columnsOf(upstream) {
     { title: "Weight", number: true, show: (backend) => backend.weight },
     measured("Requests/s", "requests_per_s", (backend) => number(backend.requests_per_s)),
     { title: "In flight", number: true, less: true, show: (backend) => count(backend.in_flight) },
-    { title: "Requests", number: true, less: true, show: (backend) => count(backend.requests) },
+    {
+      title: "Requests",
+      number: true,
+      className: "number responses",
+      hint: "Responses since the instance started, in total and by status class",
+      fill: responsesCell,
+    },
     measured("Errors", "failures_per_s", (backend) => count(backend.errors),
       (backend) => (backend.failures_per_s ? "bad" : "")),
     measured("p50", "p50_ms", (backend) => millis(backend.p50_ms)),
@@ -158,6 +164,21 @@ function columnsOf(upstream) {
       },
     },
   ];
+}
+
+function responsesCell(cell) {
+  const total = make("span");
+  const counts = STATUS_CLASSES.map(() => make("b"));
+  cell.append(total, make("small", "classes faint",
+    ...STATUS_CLASSES.map((name, i) => make("span", "", `${name} `, counts[i]))));
+  return (backend) => {
+    setText(total, count(backend.requests));
+    STATUS_CLASSES.forEach((name, i) => {
+      const responses = backend.responses[name];
+      setText(counts[i], responses.toLocaleString("en", { notation: "compact" }));
+      counts[i].className = responses ? `of-${name}` : "";
+    });
+  };
 }
 
 // A column that highlights outliers among an upstream's backends. `field` is the API's field name.
