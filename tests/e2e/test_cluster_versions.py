@@ -13,7 +13,7 @@ from e2e.conftest import MakeGroup
 from e2e.harness import HttpResponse, copy_of_package, until
 from lb.registry import FEATURE_LEVEL
 
-SAYS = "\nLEVEL = {}\n"  # The source line that declares the feature level.
+SAYS = "\nFEATURE_LEVEL = {}\n"  # The source line that declares the feature level.
 BRINGS = f"""
 for _kind in (TakeLock, ReleaseLock, EndLocks):
     _kind.needs_level = {NEXT}
