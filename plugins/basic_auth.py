@@ -29,7 +29,6 @@ from lb.net.ip import client_network
 from lb.plugin import (
     Duration,
     HeaderName,
-    Headers,
     Network,
     Networks,
     Plugin,
@@ -40,7 +39,7 @@ from lb.plugin import (
     option,
     reply,
 )
-from lb.plugin.external import follow, library, read_file, set_or_remove
+from lb.plugin.external import check_writable_header, follow, library, read_file, set_or_remove
 from lb.plugin.md5_crypt import MAGIC, matches
 from lb.support.log_throttle import LogThrottle
 
@@ -94,7 +93,11 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         strip: bool = option("Remove the Authorization header before forwarding the request.", False)
         allow: list[Network] = option("Client addresses or CIDR ranges that need no password.", [])
         cache_ttl: Duration = option("How long verified credentials are cached.", 300.0)
-        max_concurrent: int = option("Maximum number of concurrent password checks per worker.", 2)
+        max_concurrent: int = option(
+            "Maximum number of concurrent password checks per worker.",
+            2,
+            schema={"minimum": 1, "maximum": 64},
+        )
 
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
@@ -106,7 +109,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             if not 1 <= self.max_concurrent <= 64:
                 raise ValueError("max_concurrent must be between 1 and 64")
             if self.user_header is not None:
-                Headers(b"", b"").set(self.user_header, "")
+                check_writable_header(self.user_header)
             for name, hash_ in self.users.items():
                 _validate_user(name, hash_, f"users.{name}")
 

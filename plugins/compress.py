@@ -42,7 +42,7 @@ TYPES: Final = (
     "image/bmp",
 )
 DIGEST_HEADERS: Final = ("content-digest", "content-md5", "digest", "repr-digest")
-_TYPE: Final = re.compile(r"(\*|[a-z0-9!#$&^_.-]+)/(\*|[a-z0-9!#$&^_.+-]+)|\*\+[a-z0-9]+")
+_TYPE: Final = re.compile(r"\*/\*|[a-z0-9!#$&^_.-]+/(\*|[a-z0-9!#$&^_.+-]+)|\*\+[a-z0-9]+")
 _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
 
 
@@ -50,9 +50,15 @@ _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECAS
 class Levels:
     """The compression level of each content coding."""
 
-    zstd: int = option("Zstandard compression level, from 1 to 9.", 3)
-    br: int = option("Brotli compression level, from 0 to 6.", 4)
-    gzip: int = option("gzip compression level, from 1 to 9.", 4)
+    zstd: int = option(
+        "Zstandard compression level, from 1 to 9.", 3, schema={"minimum": 1, "maximum": LEVELS_MAX["zstd"]}
+    )
+    br: int = option(
+        "Brotli compression level, from 0 to 6.", 4, schema={"minimum": 0, "maximum": LEVELS_MAX["br"]}
+    )
+    gzip: int = option(
+        "gzip compression level, from 1 to 9.", 4, schema={"minimum": 1, "maximum": LEVELS_MAX["gzip"]}
+    )
 
 
 class Compress(Plugin["Compress.Config"]):
@@ -75,7 +81,9 @@ class Compress(Plugin["Compress.Config"]):
             "Remove Accept-Encoding from requests, so that backends do not compress.", False
         )
         max_concurrent: int = option(
-            "Maximum number of responses that a worker compresses concurrently.", 200
+            "Maximum number of responses that a worker compresses concurrently.",
+            200,
+            schema={"minimum": 1, "maximum": CONCURRENT_MAX},
         )
         levels: Levels = option("Compression level for each encoding.", Levels)
 
@@ -85,6 +93,8 @@ class Compress(Plugin["Compress.Config"]):
             for coding in self.encodings or ():
                 if importlib.util.find_spec(MODULES[coding]) is None:
                     raise missing_package_error(MODULES[coding])
+            if not self.types:
+                raise ValueError("types must not be empty, or no response would be compressed")
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
                     raise ValueError(
@@ -111,6 +121,8 @@ class Compress(Plugin["Compress.Config"]):
         self._exact = {each for each in config.types if "*" not in each}
         self._families = {each[:-1] for each in config.types if each.endswith("/*")}
         self._suffixes = tuple(each[1:] for each in config.types if each.startswith("*+"))
+        if "*/*" in config.types:
+            self._suffixes = ("",)  # Every type ends with the empty string.
         self._running = 0
         self._state = f"compress/{self.ctx.config_path}"
         self._skipped = self.ctx.count("skipped")

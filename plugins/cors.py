@@ -20,6 +20,9 @@ ORIGIN_CACHE_SIZE: Final = 1024  # Memoised origin checks.
 ORIGIN_LENGTH_MAX: Final = 512
 _METHOD: Final = re.compile(r"[A-Za-z][A-Za-z_-]*")
 SIMPLE_METHODS: Final = ["GET", "HEAD", "POST"]
+_STANDARD_METHODS: Final = (*SIMPLE_METHODS, "PUT", "PATCH", "DELETE", "OPTIONS")
+_DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
+_AUTHORITY: Final = re.compile(r"(?:[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(?::[1-9][0-9]{0,4})?")
 
 
 class Cors(Plugin["Cors.Config"]):
@@ -58,8 +61,11 @@ class Cors(Plugin["Cors.Config"]):
                     'the origin "null" cannot be allowed with credentials, because any page can use it'
                 )
             for method in self.methods:
-                if not _METHOD.fullmatch(method):
-                    raise ValueError(f"{method!r} is not a valid HTTP method")
+                _validate_method(method)
+            if "*" in self.expose and self.credentials:
+                raise ValueError(
+                    'browsers ignore "*" in expose for requests with credentials; list the headers instead'
+                )
             for origin in self.origins:
                 if origin not in ("*", "null"):
                     _validate_origin(origin)
@@ -71,7 +77,9 @@ class Cors(Plugin["Cors.Config"]):
         self._exact = {each.lower() for each in config.origins if "*" not in each}
         self._wildcards = [each.lower().split("*", 1) for each in config.origins if "://*." in each]
         self._methods = ", ".join(config.methods)
-        self._headers = ", ".join(config.headers)
+        # With credentials, browsers take "*" for a header name, so the requested names are echoed.
+        echoes = config.credentials and "*" in config.headers
+        self._headers = "" if echoes else ", ".join(config.headers)
         self._expose = ", ".join(config.expose)
         self._max_age = str(int(config.max_age))
         self._credentials = config.credentials
@@ -143,6 +151,13 @@ def _varies_on_origin(values: list[str]) -> bool:
     return b"origin" in names or b"*" in names
 
 
+def _validate_method(method: str) -> None:
+    if not _METHOD.fullmatch(method):
+        raise ValueError(f"{method!r} is not a valid HTTP method")
+    if method != method.upper() and method.upper() in _STANDARD_METHODS:
+        raise ValueError(f'browsers compare methods case-sensitively; write "{method.upper()}"')
+
+
 def _validate_origin(origin: str) -> None:
     """Raise ValueError if a configured origin is not in the form that browsers send."""
     parts = urlsplit(origin.replace("*.", "", 1))
@@ -152,3 +167,12 @@ def _validate_origin(origin: str) -> None:
         )
     if "*" in origin and (origin.count("*") > 1 or "://*." not in origin):
         raise ValueError(f'{origin!r}: a wildcard must be the whole first label, like "https://*.a.example"')
+    if not _AUTHORITY.fullmatch(parts.netloc) or not origin.endswith(parts.netloc) or origin[0].isspace():
+        raise ValueError(
+            f"{origin!r} is not an origin that a browser can send; write only the scheme, an ASCII host"
+            " and an optional port"
+        )
+    if (port := _DEFAULT_PORTS.get(parts.scheme)) and origin.endswith(port):
+        raise ValueError(
+            f'browsers omit the default port from an origin; write "{origin.removesuffix(port)}"'
+        )

@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Share, option, reply
+from lb.plugin.external import check_readable_header
 
 DELAY_MAX: Final = 25.0  # Seconds. This must be below the time limit of a hook.
+DEFAULT_DELAY_S: Final = 1.0
+DEFAULT_STATUS: Final = 503
 
 
 class Fault(Plugin["Fault.Config"]):
@@ -22,9 +25,13 @@ class Fault(Plugin["Fault.Config"]):
         """The settings of this plugin."""
 
         abort: Share = option("Percentage of requests that get an error response.", 0.0)
-        status: int = option("Status code of the injected error response.", 503)
+        status: int = option(
+            "Status code of the injected error response.",
+            DEFAULT_STATUS,
+            schema={"minimum": 400, "maximum": 599},
+        )
         delay_share: Share = option("Percentage of requests that are delayed.", 0.0)
-        delay: Duration = option("Length of the injected delay.", 1.0)
+        delay: Duration = option("Length of the injected delay.", DEFAULT_DELAY_S)
         header: HeaderName | None = option(
             'Affect only requests with this header. The value "abort" or "delay" forces that fault.', None
         )
@@ -36,6 +43,12 @@ class Fault(Plugin["Fault.Config"]):
                 raise ValueError(f"delay must be at most {DELAY_MAX:g}s")
             if not self.abort and not self.delay_share and self.header is None:
                 raise ValueError("no fault is configured; set abort, delay_share or header")
+            if self.header is not None:
+                check_readable_header(self.header)
+            elif not self.delay_share and self.delay != DEFAULT_DELAY_S:
+                raise ValueError('delay has no effect without delay_share; add delay_share = "100%"')
+            elif not self.abort and self.status != DEFAULT_STATUS:
+                raise ValueError('status has no effect without abort; add abort = "100%"')
 
     def start(self) -> None:
         """Build the error response and the counters."""

@@ -12,8 +12,16 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
-from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, option, reply
-from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, body_of, check_url
+from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, option, reply
+from lb.plugin.external import (
+    AUTO_HEADERS,
+    Web,
+    as_utf8,
+    body_of,
+    check_readable_header,
+    check_url,
+    check_writable_header,
+)
 from lb.support.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
@@ -74,7 +82,11 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             'Action if the service does not respond: "closed" returns 503, "open" allows the request.',
             "closed",
         )
-        max_concurrent: int = option("Maximum number of concurrent authorization requests per worker.", 200)
+        max_concurrent: int = option(
+            "Maximum number of concurrent authorization requests per worker.",
+            200,
+            schema={"minimum": 1, "maximum": CONCURRENT_MAX},
+        )
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9091/verify")
@@ -83,7 +95,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
                 raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
             for name in (*self.headers, *self.backend_headers):
-                Headers(b"", b"").set(name, "")
+                check_writable_header(name)
+            for name in self.headers:
+                check_readable_header(name)
 
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""

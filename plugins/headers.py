@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from lb.plugin import HeaderName, Headers, Plugin, PublicText, Request, Response, Secret, option, reply
+from lb.plugin.external import check_writable_header, reject_dollar_variables
 
-_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Does not match JSON objects with members.
+_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_.]*)\}")  # Does not match JSON objects with members.
 _VARIABLES: Final[dict[str, Callable[[Request, Response | None], str]]] = {
     "client": lambda req, _: req.client,
     "host": lambda req, _: req.host,
@@ -63,6 +64,13 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
         errors: bool = option("Also change the headers of error responses that Accord generates.", False)
 
         def __post_init__(self) -> None:
+            if not _changed_names(self.response):
+                if not _changed_names(self.request):
+                    raise ValueError("no change is configured; set `request`, `response` or both")
+                if self.errors:
+                    raise ValueError("errors has no effect without changes in `response`; remove it")
+            for name in _changed_names(self.request):
+                check_writable_header(name)
             for direction, changes in (("request", self.request), ("response", self.response)):
                 for value in (*changes.set.values(), *changes.append.values()):
                     _check_placeholders(value, direction)
@@ -115,6 +123,8 @@ def _changed_names(changes: Changes) -> list[str]:
 
 def _check_writable(name: str) -> None:
     """Raise ValueError if plugins may not write this response header."""
+    if "*" in name:
+        raise ValueError(f'"*" is not a wildcard in "{name}"; list each header by name')
     try:
         reply(200, {name: ""})
     except ValueError:
@@ -166,6 +176,8 @@ def _compile_value(text: str) -> Value:
 
 
 def _check_placeholders(text: str, direction: str) -> None:
+    if not re.search(r"\$\d", text):  # A price or a password hash is not a variable.
+        reject_dollar_variables(direction, text, "use a placeholder such as {client} or {host}")
     for name in _PLACEHOLDER.findall(text):
         if name not in _VARIABLES or (name == "backend" and direction == "request"):
             known = ", ".join(key for key in _VARIABLES if direction == "response" or key != "backend")

@@ -34,7 +34,9 @@ class IpFilter(Plugin["IpFilter.Config"]):
             'Client addresses or CIDR ranges to allow. "unix" matches Unix socket clients.', []
         )
         deny: list[Network] = option("Client addresses or CIDR ranges to reject.", [])
-        status: int = option("Status code that rejected clients receive.", 403)
+        status: int = option(
+            "Status code that rejected clients receive.", 403, schema={"minimum": 400, "maximum": 599}
+        )
 
         def __post_init__(self) -> None:
             if not self.allow and not self.deny:

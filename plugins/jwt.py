@@ -22,13 +22,16 @@ from hashlib import blake2b
 from typing import Any, Final, Literal
 
 from lb.http.header_lists import split_cookies
+from lb.http.headers import is_valid_header
 from lb.http.paths import percent_decode
 from lb.net.tls import client_context
-from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, option, reply
+from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (
     Shared,
     body_of,
+    check_readable_header,
     check_url,
+    check_writable_header,
     claim_as_field,
     follow,
     library,
@@ -36,6 +39,7 @@ from lb.plugin.external import (
     set_or_remove,
 )
 
+DEFAULT_REFRESH_S: Final = 600.0
 REFETCH_INTERVAL_S: Final = 30.0  # Minimum interval between fetches that an unknown key triggers.
 INITIAL_RETRY_S: Final = 2.0  # The same interval while no keys have been loaded.
 FETCH_TIMEOUT_S: Final = 5.0
@@ -108,7 +112,7 @@ class Jwt(Plugin["Jwt.Config"]):
         key_file: str = option("Absolute path of a public key in PEM format.", "")
         jwks_file: str = option("Absolute path of a JSON Web Key Set (JWKS).", "")
         jwks_url: str = option("URL of a JSON Web Key Set (JWKS).", "")
-        refresh: Duration = option("How often the keys are fetched from `jwks_url`.", 600.0)
+        refresh: Duration = option("How often the keys are fetched from `jwks_url`.", DEFAULT_REFRESH_S)
         issuer: list[str] = option(
             "Accepted issuers (iss claim). If the list is empty, any issuer is accepted.", []
         )
@@ -146,10 +150,21 @@ class Jwt(Plugin["Jwt.Config"]):
             if self.refresh < REFETCH_INTERVAL_S:
                 raise ValueError(f"refresh must be at least {REFETCH_INTERVAL_S:g}s")
             for name in self.claims.values():
-                Headers(b"", b"").set(name, "")
+                check_writable_header(name)
+            if not self.jwks_url and self.refresh != DEFAULT_REFRESH_S:
+                raise ValueError(
+                    "refresh has no effect without jwks_url; key files are reloaded when they change"
+                )
+            self._check_token_location()
             if _REALM.fullmatch(self.realm) is None:
                 raise ValueError("realm must have at most 255 printable ASCII characters")
             library("jwt", "PyJWT")
+
+        def _check_token_location(self) -> None:
+            check_readable_header(self.header)
+            check_writable_header(self.header)
+            if self.cookie and not is_valid_header(self.cookie, ""):  # Both kinds of name are tokens.
+                raise ValueError(f"{self.cookie!r} is not a valid cookie name")
 
         def _check_algorithms(self, source: str) -> None:
             for algorithm in self.algorithms:

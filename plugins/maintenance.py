@@ -20,10 +20,11 @@ from lb.plugin import (
     option,
     reply,
 )
-from lb.plugin.external import follow, read_file
+from lb.plugin.external import follow, normalise_setting_path, read_file
 
 POLL_INTERVAL_S: Final = 1.0  # Polling interval of the flag file.
 PAGE_BYTES_MAX: Final = 1 << 20
+DEFAULT_BODY: Final = "503 Service Unavailable: back soon\n"
 
 
 class Maintenance(Plugin["Maintenance.Config"]):
@@ -40,12 +41,16 @@ class Maintenance(Plugin["Maintenance.Config"]):
             " unset, maintenance mode is always on.",
             None,
         )
-        body: PublicText = option("Body of the maintenance response.", "503 Service Unavailable: back soon\n")
+        body: PublicText = option("Body of the maintenance response.", DEFAULT_BODY)
         page: PublicFile | None = option("Absolute path of a file to send instead of `body`.", None)
         content_type: PublicText = option(
             "Content-Type of the maintenance response.", "text/plain; charset=utf-8"
         )
-        status: int = option("Status code of the maintenance response. 503 makes crawlers retry later.", 503)
+        status: int = option(
+            "Status code of the maintenance response. 503 makes crawlers retry later.",
+            503,
+            schema={"minimum": 400, "maximum": 599},
+        )
         retry_after: Duration = option("Value of the Retry-After header.", 60.0)
         allow: list[Network] = option("Client addresses or CIDR ranges that bypass maintenance mode.", [])
         exempt_paths: list[UrlPath] = option("Path prefixes that stay available during maintenance.", [])
@@ -56,6 +61,9 @@ class Maintenance(Plugin["Maintenance.Config"]):
             for name in (self.flag_file, self.page):
                 if name is not None and not os.path.isabs(name):
                     raise ValueError(f"{name} must be an absolute path")
+            if self.page is not None and self.body != DEFAULT_BODY:
+                raise ValueError("body has no effect, because page is sent instead; remove one of them")
+            self.exempt_paths = [normalise_setting_path("exempt_paths", each) for each in self.exempt_paths]
             kind = self.content_type
             if not kind.strip() or not kind.isascii() or not kind.isprintable():
                 raise ValueError("content_type must consist of printable ASCII characters")

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, Literal
 
-from lb.plugin import Duration, HeaderName, Headers, Plugin, Request, Result, Share, Size, option
-from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, check_url
+from lb.plugin import Duration, HeaderName, Plugin, Request, Result, Share, Size, option
+from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, check_url, check_writable_header
 from lb.support.log_throttle import LogThrottle
 
 CONCURRENT_MAX: Final = 500
@@ -55,7 +55,11 @@ class Mirror(Plugin["Mirror.Config"]):
         body_max: Size = option(
             "Maximum body size of a request to mirror. Larger requests are not mirrored.", 64 * 1024
         )
-        max_concurrent: int = option("Maximum number of concurrent mirrored requests per worker.", 100)
+        max_concurrent: int = option(
+            "Maximum number of concurrent mirrored requests per worker.",
+            100,
+            schema={"minimum": 1, "maximum": CONCURRENT_MAX},
+        )
         timeout: Duration = option("Maximum duration of a mirrored request.", 5.0)
         host: Literal["keep", "url"] = option(
             "Whether a mirrored request uses the Host header of the original request or of `url`.", "keep"
@@ -76,7 +80,7 @@ class Mirror(Plugin["Mirror.Config"]):
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout must be greater than 0 and at most 60s")
             for name in (self.marker_header, *self.strip):
-                Headers(b"", b"").set(name, "")
+                check_writable_header(name)
 
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""

@@ -26,8 +26,18 @@ from urllib.parse import quote_plus, urlencode
 
 from lb.http.header_lists import remove_cookies
 from lb.http.paths import percent_decode
-from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, UrlPath, option, reply
-from lb.plugin.external import AUTO_HEADERS, Shared, Web, body_of, check_url, claim_as_field, set_or_remove
+from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Secret, UrlPath, option, reply
+from lb.plugin.external import (
+    AUTO_HEADERS,
+    Shared,
+    Web,
+    body_of,
+    check_url,
+    check_writable_header,
+    claim_as_field,
+    normalise_setting_path,
+    set_or_remove,
+)
 from lb.support.log_throttle import LogThrottle
 
 SECRET_MIN: Final = 16
@@ -99,8 +109,23 @@ class Oidc(Plugin["Oidc.Config"]):
                 raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:g}s")
             if self.session_ttl < 1:
                 raise ValueError("session_ttl must be at least 1s")
+            if not self.client_id:
+                raise ValueError("client_id must not be empty")
+            self._check_paths()
+            for name, values in self.allow.items():
+                if not values:
+                    raise ValueError(f"allow.{name} must list a value, or no user could log in")
             for name in self.claims.values():
-                Headers(b"", b"").set(name, "")
+                check_writable_header(name)
+
+        def _check_paths(self) -> None:
+            for key, path in (("callback", self.callback), ("logout", self.logout)):
+                # The provider compares the callback with the registered one, so it is not changed here.
+                normal = normalise_setting_path(key, path).partition(";")[0]
+                if normal != path:
+                    raise ValueError(f'{key} is compared with the normalised path; write "{normal}"')
+            if self.callback == self.logout:
+                raise ValueError("callback and logout must be different paths")
 
     def start(self) -> None:
         """Derive the cookie keys, and start discovery so that provider errors are logged early."""

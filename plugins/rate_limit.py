@@ -17,6 +17,7 @@ from hashlib import blake2b
 from typing import Final, Literal
 
 from lb.plugin import Network, Networks, Plugin, Rate, Reply, Request, Response, option, reply
+from lb.plugin.external import check_readable_header
 
 KEY_BYTES_MAX: Final = 64  # A longer key is replaced with its digest.
 NETWORKS_MAX: Final = 4096  # Memoised /64 prefixes of IPv6 addresses.
@@ -41,9 +42,12 @@ class RateLimit(Plugin["RateLimit.Config"]):
         burst: int | None = option(
             "Maximum number of requests in a burst. The default is one second of `rate`, and at least 1.",
             None,
+            schema={"minimum": 1, "maximum": BURST_MAX},
         )
         key: str = option(
-            'What to count requests by: client_ip, header:NAME, cookie:NAME or "all".', "client_ip"
+            'What to count requests by: client_ip, header:NAME, cookie:NAME or "all".',
+            "client_ip",
+            schema={"anyOf": [{"enum": ["client_ip", "all"]}, {"pattern": "^(header|cookie):."}]},
         )
         scope: Literal["instance", "cluster"] = option(
             "Whether the rate applies to each instance or to the whole cluster.", "instance"
@@ -65,6 +69,8 @@ class RateLimit(Plugin["RateLimit.Config"]):
             name = (found[3] or "").lower()
             if found[2] == "header" and (name.startswith("x-forwarded-") or name == "x-real-ip"):
                 raise ValueError(f'clients can forge the header {name}; use key = "client_ip" instead')
+            if found[2] == "header":
+                check_readable_header(name)
 
     def start(self) -> None:
         """Precompute the limit's parameters, and open the shared table."""

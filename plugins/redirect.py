@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
+from lb.plugin.external import reject_dollar_variables
 
 STATUSES: Final = (301, 302, 303, 307, 308)
-_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_]*)\}")
+_PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_.]*)\}")
 _VARIABLES: Final = ("scheme", "host", "path", "query")
 _SUBSTITUTION: Final = re.compile(r"\{(scheme|host|path|query)\}|\\([0-9])")
 _ABSOLUTE: Final = re.compile(
@@ -34,7 +35,9 @@ class Redirect(Plugin["Redirect.Config"]):
         to: PublicText | None = option(
             "Target path or URL. It can use {scheme}, {host}, {path}, {query} and groups such as \\1.", None
         )
-        status: int = option("Redirect status code: 301, 302, 303, 307 or 308.", 308)
+        status: int = option(
+            "Redirect status code: 301, 302, 303, 307 or 308.", 308, schema={"enum": list(STATUSES)}
+        )
         https: bool = option("Redirect HTTP requests to the same URL with HTTPS.", False)
         match: str | None = option("Redirect only paths that match this regular expression.", None)
 
@@ -54,7 +57,8 @@ class Redirect(Plugin["Redirect.Config"]):
         """Compile the pattern and prepare the target template."""
         config = self.config
         self._pattern = re.compile(config.match or "")
-        self._to = "https://{host}{path}?{query}" if config.to is None else config.to
+        to = "https://{host}{path}?{query}" if config.to is None else config.to
+        self._to = to.encode().decode("latin-1")  # One character per byte, like the request's values.
         self._uses_host = "{host}" in self._to
         self._is_path = self._to.startswith("/")
 
@@ -84,6 +88,7 @@ class Redirect(Plugin["Redirect.Config"]):
 
 def _check_target(to: str, groups: int) -> None:
     """Raise ValueError if `to` is invalid or an open redirect. `groups` is -1 without `match`."""
+    reject_dollar_variables("to", to, "use {scheme}, {host}, {path}, {query} or a group such as \\1")
     for name in _PLACEHOLDER.findall(to):
         if name not in _VARIABLES:
             known = ", ".join(f"{{{each}}}" for each in _VARIABLES)

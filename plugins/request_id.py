@@ -33,6 +33,8 @@ class RequestId(Plugin["RequestId.Config"]):
         def __post_init__(self) -> None:
             if self.accept_from and not self.accept:
                 raise ValueError("accept_from has no effect unless accept = true is also set")
+            if self.echo == "*":
+                raise ValueError('echo: "*" is not a wildcard; name one header')
             try:
                 reply(200, {self.echo: ""})
             except ValueError:

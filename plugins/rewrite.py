@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import quote
 
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
+from lb.plugin.external import normalise_setting_path, reject_dollar_variables
 
 _SLASHES: Final = re.compile(r"^/{2,}")  # Some servers read //x as a host.
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
@@ -112,7 +114,8 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 raise ValueError(f"`match` is not a regular expression: {error}") from None
             if self.to is not None and self.to[:1] not in ("/", "\\"):
                 raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
-            if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]+", self.host):
+            self._check_paths()
+            if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]{1,255}", self.host):
                 raise ValueError(f"{self.host!r} is not a valid host")
             if self.match is not None and (self.redirects or self.cookie_path):
                 raise ValueError(
@@ -121,6 +124,14 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 )
             if self.cookie_path and not (self.strip_prefix or self.add_prefix):
                 raise ValueError("cookie_path has no effect without strip_prefix or add_prefix")
+
+        def _check_paths(self) -> None:
+            if self.to is not None:
+                _check_replacement(self.to)
+            if self.strip_prefix is not None:
+                self.strip_prefix = normalise_setting_path("strip_prefix", self.strip_prefix)
+            if self.add_prefix is not None:
+                normalise_setting_path("add_prefix", self.add_prefix)
 
     def __init__(self, config: Rewrite.Config, ctx: Context) -> None:
         super().__init__(config, ctx)
@@ -133,9 +144,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
         config = self.config
         self._pattern = re.compile(config.match) if config.match is not None else None
         self._to = config.to or ""
-        # Normalised paths have upper-case escapes.
-        strip = re.sub(r"%..", lambda escape: escape[0].upper(), config.strip_prefix or "")
-        self._strip = strip.rstrip("/")
+        self._strip = (config.strip_prefix or "").rstrip("/")
         self._add = (config.add_prefix or "").rstrip("/")
         self._state_key = f"rewrite:{self.ctx.config_path}"
 
@@ -201,3 +210,13 @@ class Rewrite(Plugin["Rewrite.Config"]):
             headers.remove("Set-Cookie")
             for cookie in cookies:
                 headers.append("Set-Cookie", mapping.cookie(cookie))
+
+
+def _check_replacement(to: str) -> None:
+    """Raise ValueError if `to` has another proxy's placeholders, or cannot be part of a URL."""
+    hint = "capture the text in `match`, and refer to the group as \\1"
+    reject_dollar_variables("to", to, hint)
+    if found := re.search(r"\{[A-Za-z_.]+\}", to):
+        raise ValueError(f"to: {found[0]} is not replaced with anything; {hint}")
+    if found := re.search(r"[^!-~]|#", to):
+        raise ValueError(f'to: a request target cannot contain {found[0]!r}; write "{quote(found[0])}"')

@@ -32,6 +32,7 @@ from lb.plugin import (
     UrlPath,
     option,
 )
+from lb.plugin.external import check_readable_header, check_writable_header
 
 TOKEN_BYTES: Final = 18
 SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.
@@ -73,6 +74,10 @@ class Sticky(Plugin["Sticky.Config"]):
                 raise ValueError("path must not contain a semicolon, which would end the cookie attribute")
             if _NAME.fullmatch(self.cookie) is None:
                 raise ValueError(f"{self.cookie!r} is not a valid cookie name")
+            if self.cookie.lower().startswith("__host-") and self.path != "/":
+                raise ValueError('browsers reject a __Host- cookie unless its path is "/"; remove path')
+            check_readable_header(self.header)
+            check_writable_header(self.header)
 
     def start(self) -> None:
         """Precompute the keys and the cookie attributes."""

@@ -52,6 +52,12 @@ class CacheHandlers:
             **self._writes.command_fields(request),
         )
         if query_flag(request, "local"):
+            if "wait" in request.query:
+                raise ApiProblem(
+                    "bad-request",
+                    "wait has no effect on a local purge, which does not reach other instances",
+                    "remove either local or wait",
+                )
             return await self._purge_locally(command)
         return await self._writes.write(request, command)
 

@@ -69,6 +69,15 @@ PROXY_HEADERS = frozenset(
     }
 )
 
+# Options that change what a write does, and the `Operation.params` that declare support for each.
+WRITE_OPTIONS = {
+    "?force": {"force", "force_member"},
+    "?wait": {"wait", "wait_lock"},
+    **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo")},
+    "If-Match": {"if_match"},
+    "If-None-Match": {"if_none_match"},
+}
+
 log = logging.getLogger("lb.admin")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -336,6 +345,27 @@ def reject_old_parameters(request: web.Request) -> None:
         for old, new in API_PARAMETERS.items():
             if old in request.query:
                 raise ApiProblem("bad-request", rename_message(f"?{old}", f"?{new}"), f"use ?{new}")
+
+
+@web.middleware
+async def reject_unsupported_options(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """
+    Reject a write with an option that only other operations support.
+
+    Ignoring `If-Match` or `?dry_run` would apply a change that the caller wanted to hold back.
+    """
+    operation = getattr(request.match_info.handler, "operation", None)
+    if operation is not None and request.method not in ("GET", "HEAD"):
+        query = () if request.method == PURGE else request.query  # It belongs to the cached page.
+        given = [f"?{name}" for name in query] + [name.title() for name in request.headers]
+        for option in given:
+            if option in WRITE_OPTIONS and WRITE_OPTIONS[option].isdisjoint(operation.params.split()):
+                raise ApiProblem(
+                    "bad-request",
+                    f"{operation.method} {operation.path} does not support {option}",
+                    f"remove {option}",
+                )
+    return await handler(request)
 
 
 def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiProblem:

@@ -31,7 +31,7 @@ from lb.admin.events import EventHandlers
 from lb.admin.locks import LockHandlers
 from lb.admin.member_views import cluster_view
 from lb.admin.metrics import ProbeHandlers
-from lb.admin.middleware import BODY_BYTES_MAX, JsonResponse, browser_guard, error_middleware, respond
+from lb.admin.middleware import BODY_BYTES_MAX, JsonResponse, browser_guard, error_middleware, respond, reject_unsupported_options
 from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
 from lb.admin.reads import PluginHandlers, ReadHandlers
@@ -114,6 +114,7 @@ class AdminServer(Server):
                 error_middleware,
                 browser_guard(lambda: instance.config.admin.hosts),
                 self._access.middleware(),
+                reject_unsupported_options,
             ],
         )
         app.on_response_prepare.append(revision_header_hook(instance))

@@ -411,6 +411,11 @@ def find_admin(address_option: str | None = None, config: str | None = None) -> 
 def make_admin_client(text: str) -> AdminClient:
     """Return a client for an address from `--admin` or $LB_ADMIN."""
     secure = text.startswith("https://")
+    if not secure and get_option("ca"):
+        raise UsageError(
+            f"--ca has no effect, because the connection to {text} does not use TLS",
+            "use an https:// address, or remove --ca",
+        )
     base = ""
     if not text.startswith("unix:"):
         scheme, mark, rest = text.rpartition("://")

@@ -81,6 +81,8 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     """
     if place and not (file and os.path.exists(file)):
         raise click.UsageError("--as requires an existing FILE to validate")
+    if config and file and not place:
+        raise click.UsageError("give either -c or FILE; to validate FILE as an included file, add --as")
     path = find_config(config or place or file, os.environ)
     try:
         loaded = load(path, os.environ, draft=CandidateFile(place, file) if place and file else None)

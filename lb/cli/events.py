@@ -15,6 +15,7 @@ from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, format_age, format_utc, wants_json
 from lb.cli.param_types import DURATION
 from lb.cli.sse import ServerSentEvent, StreamEndedError, read_events
+from lb.errors import UsageError
 from lb.support.sanitize import to_safe_json
 
 READ_TIMEOUT_S = 60.0  # Read timeout. The server sends bookmarks more often than this.
@@ -38,7 +39,7 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
 @click.option(
     "--since",
     type=DURATION,
-    help="Maximum age of the changes to list, such as 2h. Ignored with --follow or --from.",
+    help="Maximum age of the changes to list, such as 2h. With --follow, they are listed first.",
 )
 def events(follow: bool, first: int | None, since: float | None) -> None:
     """Show recent changes, or follow changes as they happen.
@@ -54,11 +55,18 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
       lb events
       lb events --since 2h
       lb events -f
+      lb events -f --since 10m
       lb events -f --from 17 -o json
     """
+    if since is not None and first is not None:
+        raise UsageError("--since cannot be combined with --from", "give either a time or a revision")
     instance = find_admin()
     try:
         if follow:
+            if since is not None:
+                # Take the position first: a change in between is then printed twice, not missed.
+                first = newest_revision(instance) + 1
+                _show_changes(instance, since)
             _follow_events(instance, first)
         elif first is None:
             _show_changes(instance, since)
@@ -69,7 +77,7 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
 
 
 def _show_changes(instance: AdminClient, since: float | None) -> None:
-    query = {"since": f"{now() - since:.0f}" if since else None, "limit": CHANGES_MAX}
+    query = {"since": None if since is None else f"{max(0.0, now() - since):.0f}", "limit": CHANGES_MAX}
     for change in instance.get("/v1/changes", **query).data["changes"]:
         line = f"{format_utc(change['at'])}  {format_change(change)}"
         echo(to_safe_json(change) if wants_json() else line)

@@ -10,6 +10,7 @@ from lb.cli.admin_client import api_path, find_admin
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
+from lb.errors import UsageError
 
 
 @click.command()
@@ -56,6 +57,11 @@ def explain(
     """
     if url is None and (method.startswith("/") or "://" in method):
         method, url = "GET", method
+    if url is None and (headers or listener or client):
+        raise UsageError(
+            "--header, --listener and --client apply only to a URL, not to a request ID",
+            "to explain a URL, include its scheme, as in http://example.com/",
+        )
     instance = find_admin()
     if url is None:
         record = instance.request("GET", api_path("v1", "requests", method)).data

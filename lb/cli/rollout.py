@@ -14,7 +14,7 @@ from lb.cli.output import echo, echo_err, format_age, format_utc, print_result, 
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
 from lb.config.rollout import inline_includes
-from lb.errors import OperatorError
+from lb.errors import OperatorError, UsageError
 from lb.support.json_types import JsonDict
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
@@ -65,7 +65,11 @@ def apply(file: str, confirm_within: float | None) -> None:
       lb rollout apply --confirm-within 5m new.toml
     """
     body: JsonDict = {"config": _read_config_text(file), "name": os.path.basename(file)}
-    if confirm_within:
+    if confirm_within is not None:
+        if not confirm_within:
+            raise UsageError(
+                "--confirm-within must be greater than zero", "omit it to apply the config permanently"
+            )
         body["confirm_within"] = to_api_duration(confirm_within)
     try:
         data = _post_rollout("", body)

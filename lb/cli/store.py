@@ -65,6 +65,8 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     """
     if (to is None) != undo:
         raise UsageError("give either --to URL or --undo")
+    if to == "members" and password_file is not None:
+        raise UsageError("--password-file has no effect with --to members", "remove it")
     body = {"to": to or ""}
     if password_file is not None:
         try:

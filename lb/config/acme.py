@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import model_validator
 
+from lb.config.addresses import is_http_url
 from lb.config.http_types import HostPattern
 from lb.config.plugin_refs import SectionWithInternals
 from lb.config.secrets import PlainSecret
@@ -47,7 +48,7 @@ class DirectoryUrl(ValueType):
     def parse(self, value: object) -> str:
         """Require https://, because this server issues the certificates that listeners present."""
         text = Text().parse(value)
-        if not text.startswith("https://"):
+        if not text.startswith("https://") or not is_http_url(text):
             raise value_error(
                 f"{quote_value(text)} is not an https:// URL",
                 "see the CA's documentation for its ACME directory URL",

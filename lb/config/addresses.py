@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from dataclasses import dataclass
+from urllib.parse import urlsplit
 
 from lb.net.ip import unmap_ipv4
 from lb.support.host_port import join_host_port, split_host_port
@@ -18,7 +19,8 @@ HOST_NAME_MAX = 253
 _KUBERNETES = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0-9-]{1,63})?")
 # Attempts to combine discovery with TLS, such as Caddy's `srv+https://`. Used for error hints.
 _SECURE_SERVICE = re.compile(r"(?:(srv|kubernetes)\+https|https(?:\+|://)(srv|kubernetes))://(.*)")
-_LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?", re.IGNORECASE)
+_ZONE = re.compile(r"[A-Za-z0-9_.-]{1,15}")  # The name or index of a network interface.
+_LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?", re.IGNORECASE | re.ASCII)
 
 
 class BadAddressError(ValueError):
@@ -83,7 +85,7 @@ def parse_listen_address(text: str) -> Address:
         )
     if host:
         try:
-            host = str(unmap_ipv4(ipaddress.ip_address(host)))
+            host = parse_ip(host)
         except ValueError:
             raise BadAddressError(
                 f'"{host}" is not an IP address', f'write ":{port}" to listen on all interfaces'
@@ -120,12 +122,38 @@ def parse_backend_address(text: str) -> Address:
     if not host:
         raise BadAddressError(f'"{text}" has no host', f'write "127.0.0.1:{port}"')
     try:
-        return Address(host=str(unmap_ipv4(ipaddress.ip_address(host))), port=port, secure=secure)
+        return Address(host=parse_ip(host), port=port, secure=secure)
     except ValueError:
         pass  # Not an IP address, so it must be a host name.
     if not is_host_name(host):
         raise BadAddressError(f'"{host}" is neither an IP address nor a host name')
     return Address(host=host.lower(), port=port, secure=secure)
+
+
+def parse_ip(text: str) -> str:
+    """Return the canonical form of an IP address. Raises ValueError."""
+    _, percent, zone = text.partition("%")
+    if percent and not _ZONE.fullmatch(zone):  # `ipaddress` accepts any characters there.
+        raise ValueError("the IPv6 zone is not an interface name")
+    return str(unmap_ipv4(ipaddress.ip_address(text)))
+
+
+def is_host(text: str) -> bool:
+    """Whether `text` is a host name or an IP address, without brackets or a port."""
+    try:
+        return is_host_name(text) or bool(parse_ip(text))
+    except ValueError:
+        return False
+
+
+def is_http_url(text: str) -> bool:
+    """Whether `text` is an http:// or https:// URL with a valid host and port."""
+    try:
+        parts = urlsplit(text)
+        has_server = is_host(parts.hostname or "") and parts.port != 0
+    except ValueError:
+        return False
+    return has_server and parts.scheme in ("http", "https") and " " not in text
 
 
 def _reject_file_path(text: str) -> None:
@@ -207,7 +235,7 @@ def _parse_host_port(text: str, example: str, scheme: str = "") -> tuple[str, in
             "put an IPv6 address in brackets: [::1]:80" if is_ipv6 else "give exactly one host and one port"
         )
         raise BadAddressError(f'"{text}" is not an address', hint)
-    if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and 1 <= int(port) <= 65535):
         raise BadAddressError(f'"{port}" is not a port', "it must be between 1 and 65535")
     return host, int(port)
 

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import model_validator
 
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.secrets import PlainSecret, SharedSecrets
 from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
-from lb.config.store import StoreTls, StoreUrl
-from lb.config.value_types import Integer, ListenAddress, ValueType, is_number, quote_value, value_error
+from lb.config.store import StoreTls, StoreUrl, parse_store_url
+from lb.config.value_types import (
+    Choice,
+    Integer,
+    ListenAddress,
+    ValueType,
+    is_number,
+    quote_value,
+    value_error,
+)
 from lb.model import ElectionAlgorithm
 
 VOTERS_MAX = 7
@@ -48,7 +56,7 @@ class MemberAddress(ValueType):
         except BadAddressError as error:
             hint = error.hint.replace(":80", ":9901")
             raise value_error(str(error), hint) from None
-        if address.path or address.secure:
+        if address.path or address.secure or address.service:
             raise value_error(
                 f"{quote_value(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
             )
@@ -120,7 +128,7 @@ class Cluster(Section):
         "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
         " tolerate two.",
     )
-    election: ElectionAlgorithm | None = setting(
+    election: Annotated[ElectionAlgorithm, Choice(get_args(ElectionAlgorithm))] | None = setting(
         None,
         'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
         " running cluster switches once the config files of all members specify the same"
@@ -185,6 +193,14 @@ class Cluster(Section):
                 "remove join",
                 at=("join",),
             )
+        if self.store is not None and (self.store_password or self.store_password_file):
+            location = parse_store_url(self.store)
+            if not location.user and location.kind != "redis":  # Redis has a default user.
+                raise value_error(
+                    f"the store password has no effect, because the {location.kind} URL has no user name",
+                    f'add the user, as in "{location.kind}://accord@{location.servers[0]}"',
+                    at=("store",),
+                )
         if self.voters % 2 == 0:
             raise value_error(
                 f"voters (the number of members that elect the leader) must be odd: {self.voters} "

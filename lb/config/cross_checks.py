@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from lb.config.addresses import Address, parse_backend_address, parse_listen_address
+from lb.config.ineffective import find_ineffective_settings, unused_section_warnings
 from lb.config.lint_auth_bypass import build_match_routes, find_auth_bypasses
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.schema import Cluster, Config, Listener, ListenerLimits
@@ -55,6 +56,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     findings += _check_route_conflicts(config, {} if error_free else _get_table(tree, "route"))
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
+        findings += (Finding(*each, at_key=True) for each in find_ineffective_settings(config))
     return findings
 
 
@@ -84,6 +86,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
         *_admin_warnings(config),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
+        *islice(unused_section_warnings(config), LISTED_MAX),
     )
 
 
@@ -244,15 +247,6 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _acme_port_warnings(config.listener)
     unused = [f"upstream.{name}" for name in config.upstream if name not in used]
     yield from _warn_for_each(unused, "is not used by any listener or route")
-    bad_hosts = [
-        f"route.{name}.host: {host}"
-        for name, route in config.route.items()
-        for host in route.host
-        if host[0] == "[" and ":" not in host
-    ]
-    yield from _warn_for_each(
-        bad_hosts, "is in brackets but is not an IPv6 address, so no request matches it"
-    )
     yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     bouncing = [

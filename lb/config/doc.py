@@ -12,10 +12,13 @@ from pydantic_core import PydanticUndefined
 
 from lb.config import toml_writer
 from lb.config.migration_hints import KEY_HINTS
-from lb.config.schema import Backend, Config, PluginEntry, RouteCache, Section, Target
+from lb.config.plugin_settings import build_settings_section
+from lb.config.plugins import discover_plugins
+from lb.config.schema import Backend, Config, Health, PluginEntry, RouteCache, Section, Target, Upstream
 from lb.config.section import config_keys, find_section_type
-from lb.config.value_types import Choice, ValueType
+from lb.config.value_types import Choice, Name, ValueType, keywords_or, or_variable
 from lb.errors import OperatorError
+from lb.plugin.loader import load_plugin_class
 
 WIDTH = 88
 REQUIRED = "none (required)"
@@ -65,28 +68,96 @@ def list_keys() -> list[str]:
 
 
 def json_schema() -> dict[str, Any]:
-    """Return a JSON Schema of the file, for editors."""
-    schema = Config.model_json_schema()
+    """Return a JSON Schema of the file, including the bundled plugins' settings, for editors."""
+    schema = _section_schema(Config)
     schema["title"] = "lb.toml"
-    for section in _walk_sections(Config):
-        definition = schema if section is Config else schema["$defs"][section.__name__]
-        for field in section.model_fields.values():
-            if field.alias:
-                definition["properties"].pop(field.alias, None)
-        for name, field in config_keys(section).items():
-            value_type = _field_value_type(field)
-            if value_type is not None and "default" in definition["properties"][name]:
-                # pydantic emits plain seconds and bytes, but the file requires units.
-                definition["properties"][name]["default"] = value_type.serialize_optional(field.default)
     schema["properties"]["include"] = {
         "description": INCLUDE_HELP,
         "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
     }
+    definitions = schema["$defs"]
+    plugin_name = keywords_or(_add_plugin_settings(definitions), Name().schema())
+    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = or_variable(plugin_name)["anyOf"]
     # Short forms: a string for a backend or plugin, and a boolean for a route's cache.
-    for section, short in ((Backend, "string"), (PluginEntry, "string"), (RouteCache, "boolean")):
-        table = schema["$defs"][section.__name__]
-        schema["$defs"][section.__name__] = {"anyOf": [{"type": short}, table]}
+    short_forms: dict[type[Section], dict[str, Any]] = {
+        Backend: {"type": "string"},
+        PluginEntry: or_variable(plugin_name),
+        RouteCache: {"type": "boolean"},
+    }
+    for section, short in short_forms.items():
+        definitions[section.__name__] = {"anyOf": [short, definitions[section.__name__]]}
+    return schema | _builtin_names_rule(plugin_name["anyOf"][0]["enum"])
+
+
+def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
+    """Return the schema of a section. `prefix` is added to the names of its `$defs`."""
+    schema = top.model_json_schema(ref_template=f"#/$defs/{prefix}{{model}}")
+    for section in _walk_sections(top):
+        definition = schema if section is top else schema["$defs"][section.__name__]
+        properties = definition["properties"]
+        for field in section.model_fields.values():
+            if field.alias:
+                properties.pop(field.alias, None)
+        for name, field in config_keys(section).items():
+            value_type = _field_value_type(field)
+            if value_type is not None and "default" in properties[name]:
+                # pydantic emits plain seconds and bytes, but the file requires units.
+                properties[name]["default"] = value_type.serialize_optional(field.default)
+            if get_origin(field.annotation) is dict:
+                for key_type in _value_types_in(get_args(field.annotation)[0]):
+                    properties[name]["propertyNames"] = key_type.schema()
+    schema["$defs"] = {prefix + name: each for name, each in schema.get("$defs", {}).items()}
     return schema
+
+
+def _add_plugin_settings(definitions: dict[str, Any]) -> list[str]:
+    """Make a plugin entry's schema depend on its `use`. Return the bundled plugins' names."""
+    bundled = discover_plugins([], [])
+    entry = definitions[PluginEntry.__name__]
+    entry["allOf"] = []
+    for name in bundled.names("plugin"):
+        plugin = load_plugin_class(bundled.files["plugin", name].to_dict(), name)
+        settings = _section_schema(build_settings_section(plugin), f"plugin.{name}.")
+        settings["title"], settings["description"] = name, (plugin.__doc__ or "").strip()
+        settings["properties"] |= dict.fromkeys(config_keys(PluginEntry), True)
+        definitions |= settings.pop("$defs") | {f"plugin.{name}": settings}
+        is_this_plugin = {"properties": {"use": {"const": name}}, "required": ["use"]}
+        entry["allOf"].append({"if": is_this_plugin, "then": {"$ref": f"#/$defs/plugin.{name}"}})
+    return bundled.names("plugin")
+
+
+def _builtin_names_rule(plugin_names: list[str]) -> dict[str, Any]:
+    """
+    Return the rule that a config without other plugins uses only built-in names.
+
+    Plugins can add plugin names, balancers and health check types. A file without a listener is
+    probably included by another one, which may load such plugins, so the rule does not apply to it.
+    """
+
+    def table(**properties: Any) -> dict[str, Any]:
+        return {"properties": properties}
+
+    def only_options(section: type[Section], key: str) -> dict[str, Any]:
+        kind = _field_value_type(section.model_fields[key])
+        assert kind is not None, "internal error: the key has no value type"
+        return or_variable(kind.schema()["anyOf"][0])
+
+    name = or_variable({"enum": plugin_names})
+    entry = {"if": {"type": "string"}, "then": name, "else": table(use=name)}
+    entries = entry | {"items": entry}
+    upstream = table(
+        balance=only_options(Upstream, "balance"), health=table(type=only_options(Health, "type"))
+    )
+    return {
+        "if": {"required": ["listener"]} | table(include=False, plugins=table(dirs=False, enable=False)),
+        "then": table(
+            plugins=table(use=entries),
+            listener={"additionalProperties": table(plugins=entries)},
+            route={"additionalProperties": table(plugins=entries)},
+            upstream={"additionalProperties": upstream},
+            upstream_defaults=upstream,
+        ),
+    }
 
 
 def render_config(config: Config) -> str:

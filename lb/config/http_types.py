@@ -11,14 +11,17 @@ from ipaddress import IPv6Address, ip_network
 from typing import Any
 from urllib.parse import quote
 
-from lb.config.addresses import is_host_name
+from lb.config.addresses import is_host, is_host_name
 from lb.config.value_types import (
     NAME,
     Choice,
+    Integer,
+    Name,
     ValueType,
     coerce_int,
     did_you_mean,
     is_number,
+    keywords_or,
     quote_value,
     suggest,
     value_error,
@@ -43,6 +46,8 @@ _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?
 _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik's rule syntax
 _RULE_PREFIXES = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
+_ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
+_HOST_AND_PORT = re.compile(r"(?:\[([^\]%]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
 _PLACEHOLDER = re.compile(r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b")
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
 _LOOSE_RATE = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
@@ -72,6 +77,9 @@ class ChoiceOrPlugin(ValueType):
             return str(Choice(self.options, self.aliases).parse(value))
         return text
 
+    def schema(self) -> dict[str, Any]:
+        return keywords_or((*self.options, *dict(self.aliases)), Name().schema())
+
 
 @dataclass(frozen=True, slots=True)
 class UrlPath(ValueType):
@@ -93,6 +101,9 @@ class UrlPath(ValueType):
         if mark and not self.query:
             raise value_error("this path must not have a query string", suggest(path))
         return text
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "pattern": "^/"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +145,15 @@ class PathPattern(ValueType):
             re.compile(text[1:])
         except (re.error, RecursionError, OverflowError) as error:
             raise value_error(f"invalid regular expression: {error}") from None
+        if _ANCHORED_WITHOUT_SLASH.fullmatch(text):
+            raise value_error(
+                "no request can match this regular expression, because every path starts with /",
+                suggest(f"~^/{text[2:]}"),
+            )
         return text
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "pattern": "^(=?/|~)"}
 
 
 def _suggest_pattern(text: str) -> str:
@@ -196,6 +215,9 @@ class Method(ValueType):
             raise value_error(f"{quote_value(text)} is not a supported HTTP method", hint)
         return text
 
+    def schema(self) -> dict[str, Any]:
+        return keywords_or(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
+
 
 @dataclass(frozen=True, slots=True)
 class Network(ValueType):
@@ -217,6 +239,9 @@ class Network(ValueType):
                 hint = f"{suggest(str(guess))}, or a single address without a prefix length"
             raise value_error(f"{quote_value(text)} is not a network", hint) from None
 
+    def schema(self) -> dict[str, Any]:
+        return keywords_or(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
+
 
 @dataclass(frozen=True, slots=True)
 class UpgradeToken(ValueType):
@@ -232,8 +257,10 @@ class UpgradeToken(ValueType):
                 'upgrades to "h2c" are not supported',
                 "requests on the upgraded connection would bypass routing",
             )
-        if TOKEN.fullmatch(text.partition("/")[0]) is None:
-            raise value_error(f"{quote_value(text)} is not a valid protocol name")
+        if "*" in text:
+            raise value_error(f'"*" is not a wildcard in {quote_value(text)}', "list each protocol")
+        if not all(map(TOKEN.fullmatch, text.split("/", 1))):
+            raise value_error(f"{quote_value(text)} is not a valid protocol name", 'for example "websocket"')
         return text
 
 
@@ -241,6 +268,7 @@ class UpgradeToken(ValueType):
 class HeaderName(ValueType):
     """A header name, lowercased for comparison."""
 
+    allow_star: bool = False  # Accept "*" on its own, which has a meaning in CORS headers.
     description = "header name"
 
     def parse(self, value: object) -> str:
@@ -248,6 +276,8 @@ class HeaderName(ValueType):
         text = self.require_str(value)
         if not TOKEN.fullmatch(text):
             raise value_error(f"{quote_value(text)} is not a valid header name")
+        if "*" in text and not (self.allow_star and text == "*"):
+            raise value_error(f'"*" is not a wildcard in {quote_value(text)}', "list each header by name")
         return text.lower()
 
 
@@ -268,6 +298,8 @@ class Rate(ValueType):
             if guess := _LOOSE_RATE.fullmatch(text.lower()):
                 hint = suggest(f"{guess[1]}/{guess[2]}")
             raise value_error(f"{quote_value(text)} is not a rate", hint)
+        if not 1 / NUMBER_MAX <= float(found[1]) <= NUMBER_MAX:
+            raise value_error(f"{quote_value(text)} is out of range", 'for example "100/s"')
         return float(found[1]) / _RATE_SECONDS[found[2]]
 
     def serialize(self, value: float) -> str:
@@ -276,7 +308,7 @@ class Rate(ValueType):
         return min(exact, key=len)
 
     def schema(self) -> dict[str, Any]:
-        return {"type": "string", "pattern": r"^\d+(\.\d+)?/[smhd]$"}
+        return {"type": "string", "pattern": r"^\d+(\.\d+)? */ *[smhd]$"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,6 +345,10 @@ class Statuses(ValueType):
                 raise value_error(f"{quote_value(part.strip())} is not a status code or range", hint)
         return text.replace(" ", "")
 
+    def schema(self) -> dict[str, Any]:
+        part = r" *[1-5]\d\d(-[1-5]\d\d)? *"
+        return {"anyOf": [{"type": "string", "pattern": f"^{part}(,{part})*$"}, Integer(100, 599).schema()]}
+
 
 @dataclass(frozen=True, slots=True)
 class ErrorStatus(ValueType):
@@ -323,10 +359,28 @@ class ErrorStatus(ValueType):
     def parse(self, value: object) -> str:
         """Accept 400 to 599."""
         text = self.require_str(value)
-        if re.fullmatch(r"[45]\d\d", text) is None:
+        if re.fullmatch(r"[45][0-9][0-9]", text) is None:
             raise value_error(
                 f"{quote_value(text)} is not an error status code", "it must be between 400 and 599"
             )
+        return text
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "pattern": "^[45][0-9][0-9]$"}
+
+
+@dataclass(frozen=True, slots=True)
+class HostHeader(ValueType):
+    """The value of a Host header: a name or an IP address, with an optional port."""
+
+    description = 'host, such as "app.example.com"'
+
+    def parse(self, value: object) -> str:
+        """Accept a host as a client would send it (RFC 9110 7.2)."""
+        text = self.require_str(value)
+        found = _HOST_AND_PORT.fullmatch(text)
+        if found is None or not is_host(found[1] or found[2]):
+            raise value_error(f"{quote_value(text)} is not a host", 'for example "app.example.com"')
         return text
 
 
@@ -341,9 +395,10 @@ class BackendHost(ValueType):
         text = self.require_str(value)
         if new := HOST_HEADER_VALUES.get(text):  # Otherwise it would be sent as a host name.
             raise value_error(rename_message(text, new), f'write "{new}"')
-        if not re.fullmatch(r"[A-Za-z0-9_.:\[\]-]+", text):
-            raise value_error(f"{quote_value(text)} is not a host")
-        return text
+        return HostHeader().parse(text)
+
+    def schema(self) -> dict[str, Any]:
+        return keywords_or(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,10 +415,13 @@ class HostPattern(ValueType):
         if not text.isascii():
             raise value_error(f"{quote_value(text)} is not ASCII", "use its Punycode (xn--) form")
         if text.startswith("[") and text.endswith("]"):
-            with suppress(ValueError):  # `checks` warns about an invalid address.
+            with suppress(ValueError):
                 return f"[{IPv6Address(text[1:-1])}]"
-            return text
-        if not is_host_name(text.removeprefix("*.")) and not re.fullmatch(r"[0-9.]+", text):
+            raise value_error(
+                f"{quote_value(text)} is in brackets but is not an IPv6 address, so no request matches it",
+                "" if ":" in text else _suggest_hosts(text[1:-1]),
+            )
+        if not is_host_name(text.removeprefix("*.")) and not re.fullmatch(r"[0-9]+(\.[0-9]+)*\.?", text):
             hint = _suggest_hosts(text)
             if text.endswith(".*") or text.startswith("~"):
                 hint = (
@@ -425,3 +483,6 @@ class RequestKey(ValueType):
                 f"{quote_value(name)} is not a valid {source} name", f'for example "{source}:session"'
             )
         return f"header:{name.lower()}" if source == "header" else text
+
+    def schema(self) -> dict[str, Any]:
+        return keywords_or(self.keywords, {"type": "string", "pattern": f"^(header|cookie):{TOKEN.pattern}$"})

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Annotated, Final
 from urllib.parse import urlsplit
 
+from lb.config.addresses import is_http_url
 from lb.config.section import File, Section, setting
 from lb.config.value_types import Text, ValueType, quote_value, value_error
 from lb.net.ip import parse_client_ip
@@ -22,7 +23,7 @@ class ApiServerUrl(ValueType):
     def parse(self, value: object) -> str:
         """Parse the URL. Plain http:// is meant for `kubectl proxy`."""
         text = Text(allow_empty=True).parse(value)
-        if text and not text.startswith(("https://", "http://")):
+        if text and not (text.startswith(("https://", "http://")) and is_http_url(text)):
             raise value_error(
                 f"{quote_value(text)} is not an http:// or https:// URL",
                 "`kubectl cluster-info` prints the URL of the API server",

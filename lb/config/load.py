@@ -86,7 +86,7 @@ def load(
     findings, cert_warnings = check_certificates(secrets.config, files.tree, retry_s, at_start=at_start)
     pages = read_error_pages(secrets.config, rolled_out=rollout is not None)
     substituted = files.rollout_variables if rollout else None
-    plugins = validate_plugins(pages.config, files.tree, substituted)
+    plugins = validate_plugins(pages.config, substituted)
     files.problems += plugins.problems
     findings += [
         *secrets.findings,

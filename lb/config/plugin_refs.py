@@ -15,13 +15,14 @@ from pydantic import (
     ConfigDict,
     SerializationInfo,
     SerializerFunctionWrapHandler,
+    ValidationInfo,
     model_serializer,
     model_validator,
 )
 
 from lb.config.secrets import Secret
 from lb.config.section import File, NameStr, OneOrMany, Section, internal_field, setting
-from lb.config.value_types import REDACTED, Choice
+from lb.config.value_types import REDACTED, Choice, quote_value, value_error
 
 INTERNAL_PREFIX: Final = "*"  # the prefix of internal keys, which are not meant for config files
 
@@ -30,6 +31,16 @@ class SectionWithInternals(Section):
     """A section with internal fields, whose aliases begin with `INTERNAL_PREFIX`."""
 
     model_config = ConfigDict(serialize_by_alias=True)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_internal_keys(cls, value: object, info: ValidationInfo) -> object:
+        """Accept internal keys only from another Accord process. A file always has a directory."""
+        if isinstance(value, dict) and "folder" in (info.context or {}):
+            for key in value:
+                if key.startswith(INTERNAL_PREFIX):
+                    raise value_error(f"{quote_value(key)} is not a valid key", "remove it", at=(key,))
+        return value
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:

@@ -34,6 +34,7 @@ from lb.config.value_types import (
     Size,
     Text,
     ValueType,
+    or_variable,
 )
 from lb.plugin import Plugin
 from lb.plugin.config_types import ParserTag
@@ -58,7 +59,7 @@ VALUE_TYPES: Final[dict[str, ValueType]] = {
     "secret": PlainSecret(SECRET_CHARS_MAX),
     "served": PublicText(multiline=True, allow_empty=True),
     "served_file": Text(),
-    "header_name": HeaderName(),
+    "header_name": HeaderName(allow_star=True),
     "network": Network(),
     "url_path": UrlPath(),
 }
@@ -164,13 +165,15 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
                 f"setting names must not start with {' or '.join(RESERVED_PREFIXES)}",
             )
         type_ = _map_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
-        description = str(each.metadata.get("about", ""))
+        info: dict[str, Any] = {"description": str(each.metadata.get("about", ""))}
+        if keywords := each.metadata.get("schema"):
+            info["json_schema_extra"] = {"allOf": [or_variable(keywords)]}
         if each.default_factory is not dataclasses.MISSING:
-            fields[each.name] = (type_, Field(default_factory=each.default_factory, description=description))
+            fields[each.name] = (type_, Field(default_factory=each.default_factory, **info))
         elif each.default is not dataclasses.MISSING:
-            fields[each.name] = (type_, Field(default=each.default, description=description))
+            fields[each.name] = (type_, Field(default=each.default, **info))
         else:
-            fields[each.name] = (type_, Field(description=description))
+            fields[each.name] = (type_, Field(**info))
     with warnings.catch_warnings():
         # A setting named `copy` or `json` shadows a pydantic method, which is unused here.
         warnings.simplefilter("ignore", UserWarning)

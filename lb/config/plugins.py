@@ -27,7 +27,7 @@ from lb.balance import POLICIES
 from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
-from lb.config.plugin_refs import INTERNAL_PREFIX, PluginEntry, iter_plugin_entries, paths_overlap, strings_at
+from lb.config.plugin_refs import PluginEntry, iter_plugin_entries, paths_overlap, strings_at
 from lb.config.plugin_settings import build_settings_section, check_settings, marked_paths, secret_paths
 from lb.config.schema import Config
 from lb.config.secrets import redact_text
@@ -132,11 +132,9 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
     return known
 
 
-def validate_plugins(
-    config: Config, tree: Mapping[str, Any], substituted: Collection[Place] | None = None
-) -> PluginsResult:
+def validate_plugins(config: Config, substituted: Collection[Place] | None = None) -> PluginsResult:
     """
-    Validate every plugin entry of an otherwise valid config. `tree` is the config as written.
+    Validate every plugin entry of an otherwise valid config.
 
     For a rollout, `substituted` holds the key paths of the values that contained variables.
     """
@@ -158,7 +156,7 @@ def validate_plugins(
                 )
             continue
         code[use.use] = entry
-        result = _validate_entry(key_path, use, entry, tree, problems, known.warnings)
+        result = _validate_entry(key_path, use, entry, problems, known.warnings)
         if substituted is not None and isinstance(result, PluginEntry):
             cls = load_plugin_class(entry, use.use)
             served += (name for _, name in _served_files(cls, use))
@@ -185,16 +183,10 @@ def _validate_entry(
     key_path: Place,
     use: PluginEntry,
     entry: Mapping[str, str],
-    tree: Mapping[str, Any],
     problems: list[Problem],
     warnings: list[str],
 ) -> PluginEntry | list[Finding]:
     """Return an entry with complete settings, or its errors. Adds to `problems`, `warnings`."""
-    reserved = [key for key in _raw_table_at(tree, key_path) if str(key).startswith(INTERNAL_PREFIX)]
-    if reserved:
-        return [
-            Finding((*key_path, reserved[0]), f"{quote_value(reserved[0])} is not a valid key", at_key=True)
-        ]
     try:
         cls = load_plugin_class(entry, use.use)
         values = check_settings(cls, use.settings)
@@ -327,16 +319,6 @@ def _embed_plugins(
             },
         }
     )
-
-
-def _raw_table_at(tree: Any, key_path: Place) -> Mapping[str, Any]:
-    """Return the table written at a key path, or an empty one if the value is not a table."""
-    for part in key_path:
-        if isinstance(tree, dict):
-            tree = tree.get(part)
-        elif isinstance(tree, list) and isinstance(part, int) and part < len(tree):
-            tree = tree[part]
-    return tree if isinstance(tree, dict) else {}
 
 
 # Plugin directories.

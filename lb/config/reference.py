@@ -15,13 +15,17 @@ It is generated from the config schema by `make docs`.
 
 - `lb config doc KEY` describes one key, with examples.
 - `lb init` writes a commented config file, and `lb check` validates a config file.
-- `lb config schema` prints a JSON Schema for editors.
+- `lb config schema` prints a JSON Schema for editors, which also covers the bundled plugins' settings.
 
 A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).
 For the settings of each bundled plugin, see the [plugin reference](plugins.md).
+
+In a file that defines a listener and has no `include`, `plugins.dirs` or `plugins.enable`,
+the JSON Schema allows only built-in plugins, balancers and health check types.
+If such a file is itself included and uses your own plugins, add `include = []` to it.
 """
 _TABLE = re.compile(r"  keys:$", re.MULTILINE)
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')

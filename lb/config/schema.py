@@ -220,7 +220,7 @@ class AccessLog(Section):
         "combined",
         '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
     )
-    redact: OneOrMany[String] = setting(
+    redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
         'Data to omit from the access log: "query" for query strings, or the names of headers.',
         ["query", "referer"],
@@ -237,7 +237,7 @@ class ListenerLimits(Section):
         "Maximum number of open client connections on this instance. The limit is divided among the workers.",
     )
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
-        32 * 1024, "Maximum total size of a request's headers. Larger requests get a 431 response."
+        32 * 1024, "Maximum total size of a request line and its headers. Larger requests get a 431 response."
     )
     headers: Annotated[int, Integer(1, 10_000)] = setting(
         100, "Maximum number of headers in a request. Requests with more get a 431 response."

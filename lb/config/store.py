@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Final, Literal, cast
+from typing import Any, Final, Literal, cast
 
 from pydantic import model_validator
 
@@ -45,6 +45,9 @@ class StoreUrl(ValueType):
         text = self.require_str(value)
         parse_store_url(text)
         return text
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "pattern": f"^({'|'.join(DEFAULT_PORTS)})://"}
 
 
 def parse_store_url(text: str) -> StoreLocation:

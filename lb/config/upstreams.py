@@ -8,8 +8,8 @@ from pydantic import model_validator
 
 from lb.balance import POLICIES
 from lb.balance.outlier import FAILURES_MAX
-from lb.config.addresses import BadAddressError, parse_backend_address
-from lb.config.http_types import BackendHost, ChoiceOrPlugin, RequestKey, Statuses, UrlPath
+from lb.config.addresses import is_host
+from lb.config.http_types import BackendHost, ChoiceOrPlugin, HostHeader, RequestKey, Statuses, UrlPath
 from lb.config.section import (
     Bool,
     Bytes,
@@ -19,7 +19,6 @@ from lb.config.section import (
     PositiveSeconds,
     Seconds,
     Section,
-    String,
     require_cert_and_key,
     setting,
 )
@@ -27,6 +26,7 @@ from lb.config.value_types import BackendAddress, Choice, FileName, Integer, Tex
 from lb.model import SNI_FROM_HOST
 
 WEIGHT_MAX = 1000
+CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
 CHECK_TYPES = ("http", "tcp", "grpc")
 
 
@@ -91,16 +91,16 @@ class Health(Section):
     tls: Bool = setting(
         True, "Use TLS for health checks of backends that use TLS. If false, checks use plain HTTP."
     )
-    host: String | None = setting(
+    host: Annotated[str, HostHeader()] | None = setting(
         None,
         "Host header for health checks. Defaults to the name in the upstream's host_header, or"
         " else to the backend's address.",
     )
-    body: Annotated[str, Text(multiline=True)] | None = setting(
+    body: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None, "Text that the response body must contain for the check to succeed.", "ok"
     )
 
-    service: String | None = setting(
+    service: Annotated[str, Text(bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None,
         'Service name to query in a "grpc" health check. By default, the health of the whole'
         " server is queried.",
@@ -317,14 +317,12 @@ class UpstreamTls(Section):
     @model_validator(mode="after")
     def _check_consistency(self) -> UpstreamTls:
         require_cert_and_key(self.cert, self.key)
-        if self.server_name:
-            try:
-                host = parse_backend_address(f"{self.server_name}:443").host
-            except BadAddressError as error:
-                raise value_error(
-                    f"{quote_value(self.server_name)} is not a host", error.hint, at=("server_name",)
-                ) from None
-            assert host, "internal error: a validated address has no host"
+        if self.server_name and not is_host(self.server_name):
+            raise value_error(
+                f"{quote_value(self.server_name)} is not a host",
+                "use a host name or an IP address, without a scheme, brackets or a port",
+                at=("server_name",),
+            )
         if self.ca and not self.verify:
             raise value_error("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self

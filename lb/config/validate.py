@@ -207,7 +207,7 @@ def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Ite
 
 def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> Finding:
     location, kind, context = error["loc"], error["type"], error.get("ctx", {})
-    at = tuple(int(part) if part.isdigit() else part for part in context.get("at", ()))
+    at = tuple(int(part) if part.isdecimal() else part for part in context.get("at", ()))
     path, value = _resolve_source_location(tree, (*location, *at))
     section = section_at(path[:-1] if kind == "extra_forbidden" else path)
     match kind:

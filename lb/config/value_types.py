@@ -8,11 +8,10 @@ accepted as an integer, because `weight = "${WEIGHT}"` can only produce a string
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
@@ -23,9 +22,8 @@ from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
-from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.config.addresses import BadAddressError, parse_backend_address, parse_ip, parse_listen_address
 from lb.errors import OperatorError
-from lb.net.ip import unmap_ipv4
 from lb.support.duration import UNIT_SECONDS, parse_duration
 from lb.telemetry.access_log_format import check_format
 
@@ -33,6 +31,7 @@ REDACTED: Final = "***"
 CORRECTIONS_MAX = 4  # successive corrections that `ValueType._verify_hint` tries
 QUOTED_CHARS_MAX = 60  # characters of an invalid value that an error quotes
 NAME_MAX = 63
+POSITIVE_DURATION_MIN = 0.001  # The resolution of the event loop's timers, in seconds.
 DURATION_MAX = 366 * 24 * 3600.0
 SIZE_MAX = 1 << 50
 
@@ -123,6 +122,16 @@ def did_you_mean(word: str, known: list[str]) -> str:
     return f'did you mean "{close[0]}"?' if close else ""
 
 
+def keywords_or(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
+    """Return the JSON Schema of a value that is a keyword, which editors offer, or matches `other`."""
+    return {"anyOf": [{"enum": list(keywords)}, other]}
+
+
+def or_variable(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return a JSON Schema that accepts what `schema` does, and any string with a `${VAR}`."""
+    return {"anyOf": [*(schema["anyOf"] if schema.keys() == {"anyOf"} else [schema]), VARIABLE_SCHEMA]}
+
+
 def is_number(value: object) -> bool:
     """Whether a value is a TOML number. Excludes bool, which is a subclass of int."""
     return isinstance(value, int | float) and not isinstance(value, bool)
@@ -174,7 +183,7 @@ class ValueType:
         self, core: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
         base = self.schema()
-        return base if base == ValueType.schema(self) else {"anyOf": [base, VARIABLE_SCHEMA]}
+        return base if base == ValueType.schema(self) else or_variable(base)
 
     def validate(self, value: object) -> Any:
         """Call `parse`, and ensure that any correction its error suggests is itself valid."""
@@ -218,6 +227,7 @@ class Text(ValueType):
 
     multiline: bool = False
     allow_empty: bool = False
+    bytes_max: int = 0  # 0 means no limit.
 
     def parse(self, value: object) -> str:
         text = self.require_str(value)
@@ -225,6 +235,8 @@ class Text(ValueType):
             raise value_error("this value must not be empty", "remove the key, or give it a value")
         if not self.multiline and not text.isprintable():
             raise value_error("this value must not contain control characters")
+        if 0 < self.bytes_max < len(text.encode()):
+            raise value_error("this value is too long", f"the maximum is {self.bytes_max} bytes")
         return text
 
 
@@ -269,6 +281,10 @@ class LogOutput(FileName):
             )
         return text
 
+    def schema(self) -> dict[str, Any]:
+        others = sorted(_OUTPUT_KEYWORDS.difference(self.options))
+        return keywords_or(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
+
 
 @dataclass(frozen=True, slots=True)
 class LogFormat(ValueType):
@@ -285,6 +301,9 @@ class LogFormat(ValueType):
             raise value_error(error.message, error.hint) from None
         return text
 
+    def schema(self) -> dict[str, Any]:
+        return keywords_or(("json", "combined"), {"type": "string", "pattern": r"\{"})
+
 
 @dataclass(frozen=True, slots=True)
 class Flag(ValueType):
@@ -296,7 +315,7 @@ class Flag(ValueType):
         """Parse a boolean, or the string "true" or "false" that `${VAR}` produces."""
         if isinstance(value, bool):
             return value
-        if value in {"true", "false"}:
+        if value in ("true", "false"):  # Not a set: the value may be a list or a table.
             return value == "true"
         raise value_error(f"{quote_value(value)} is not true or false")
 
@@ -393,6 +412,8 @@ class Duration(ValueType):
             raise value_error(f"{quote_value(text)} is too long", "the maximum is 366d")
         if seconds == 0 and not self.allow_zero:
             raise value_error("this duration must be greater than zero", 'for example "2s"')
+        if seconds < POSITIVE_DURATION_MIN and not self.allow_zero:
+            raise value_error(f"{quote_value(text)} is too short", "the minimum is 1ms")
         return seconds
 
     def serialize(self, value: float) -> str:
@@ -512,7 +533,7 @@ class Percentage(ValueType):
         return f"{(Decimal(repr(value)) * 100).normalize():f}%"
 
     def schema(self) -> dict[str, Any]:
-        return {"type": "string", "pattern": r"^\d{1,3}(\.\d+)?%$"}
+        return {"type": "string", "pattern": r"^0*(100(\.0+)?|\d{1,2}(\.\d+)?)%$"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -578,7 +599,7 @@ class DnsServer(ValueType):
         """Parse an IP address with an optional port."""
         text = self.require_str(value)
         try:
-            return str(unmap_ipv4(ipaddress.ip_address(text.strip("[]"))))
+            return parse_ip(text.strip("[]"))
         except ValueError:
             pass  # Try it as an address with a port.
         try:

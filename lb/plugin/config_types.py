@@ -40,16 +40,19 @@ UrlPath = Annotated[str, ParserTag("url_path")]
 """A URL path, such as "/healthz"."""
 
 
-def option(about: str, default: Any = ...) -> Any:
+def option(about: str, default: Any = ..., *, schema: dict[str, Any] | None = None) -> Any:
     """
     Declare a setting in a plugin's `Config`, with its description and its default.
 
     Without a default, the setting is required. A list or dict default is copied for each `Config`.
     If the default is callable, it is called to create the value.
+
+    `schema` holds JSON Schema keywords, such as `enum` or `maximum`, that tell editors which values
+    `__post_init__` accepts. Accord does not enforce them.
     """
     kwargs: dict[str, Any] = {} if default is ... else {"default": default}
     if callable(default):
         kwargs = {"default_factory": default}
     elif isinstance(default, list | dict):
         kwargs = {"default_factory": lambda: copy(default)}
-    return field(metadata={"about": about}, **kwargs)
+    return field(metadata={"about": about, "schema": schema}, **kwargs)

@@ -12,11 +12,15 @@ import contextlib
 import importlib
 import importlib.util
 import json
+import re
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from lb.http.headers import Headers, is_valid_header
+from lb.errors import ClientError
+from lb.http.header_policy import DROPPED_FROM_REQUEST
+from lb.http.headers import FRAMING_HEADERS, Headers, is_valid_header
+from lb.http.paths import normalise_path
 from lb.net.tls import client_context
 from lb.support.file_stamp import file_stamp
 from lb.support.safe_open import read_regular_file
@@ -31,6 +35,9 @@ CLAIM_CHARS_MAX: Final = 4_096  # For a claim that is forwarded in a header.
 WATCH_INTERVAL_S: Final = 1.0  # Polling interval of a watched file.
 AUTO_HEADERS: Final = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
 """The headers that aiohttp adds by default. Pass this as `skip_auto_headers`."""
+_DOLLAR_VARIABLE: Final = re.compile(
+    r"\$(?:[1-9]|args|host|http_host|remote_addr|request_id|request_uri|scheme|server_name|uri)\b"
+)
 
 T = TypeVar("T")
 
@@ -138,6 +145,7 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
     try:
         parts = urlsplit(url)
         invalid = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
+        invalid = invalid or " " in url or not url.isprintable()
         invalid = invalid or bool(parts.username or parts.fragment or (parts.query and not query))
     except ValueError:
         invalid = True
@@ -145,6 +153,53 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
         raise ValueError(f"{url} is not a valid URL, such as {' or '.join(examples)}")
     if importlib.util.find_spec("aiohttp") is None:
         raise missing_package_error("aiohttp")
+
+
+def check_readable_header(name: str) -> None:
+    """Raise ValueError if plugins never see this header, because it is removed from every request."""
+    lower = name.lower()
+    _reject_wildcard(name)
+    if "_" in lower.partition("-meta-")[0]:
+        raise ValueError(
+            f"plugins cannot read {name}, because headers with an underscore are removed before plugins"
+            f" run; make clients send {name.replace('_', '-')}"
+        )
+    if lower.encode() in DROPPED_FROM_REQUEST and lower not in FRAMING_HEADERS:
+        raise ValueError(
+            f"plugins cannot read {name}, because Accord removes it from requests; use another header"
+        )
+
+
+def check_writable_header(name: str) -> None:
+    """Raise ValueError if plugins cannot set or remove this request header."""
+    _reject_wildcard(name)
+    Headers(b"", b"").set(name, "")
+
+
+def _reject_wildcard(name: str) -> None:
+    if "*" in name:
+        raise ValueError(f'"*" is not a wildcard in "{name}"; list each header by name')
+
+
+def normalise_setting_path(key: str, path: str) -> str:
+    """
+    Return the URL path of the setting `key` in the form of `Request.path`, so that they can be equal.
+
+    Raises:
+        ValueError: The path has a wildcard, or no valid request can have it.
+    """
+    if "*" in path:
+        raise ValueError(f'{key}: "*" is not a wildcard in "{path}"; write the path without it')
+    try:
+        return normalise_path(path)
+    except ClientError as error:
+        raise ValueError(f'{key}: no request can match "{path}": {error.message}') from None
+
+
+def reject_dollar_variables(key: str, text: str, hint: str) -> None:
+    """Raise ValueError if `text` has an nginx variable or a `$1`, which would be sent literally."""
+    if found := _DOLLAR_VARIABLE.search(text):
+        raise ValueError(f"{key}: {found[0]} is not replaced with anything; {hint}")
 
 
 def as_utf8(value: str) -> str:

@@ -44,6 +44,7 @@ from lb.telemetry.record import Record
 TRUNCATE_LENGTHS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
 TRUNCATED_ATTEMPTS_MAX = 4
 TRUNCATED_HEADERS_MAX = 256  # request header lines that are kept for a shortened log line
+_HEADER_NAME: Final = re.compile(r"[!#$%&'+.^_`|~0-9A-Za-z-]+")  # A token without the wildcard "*".
 MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 # Unsafe ASCII characters and their escapes. The backslash must come first, because the other
 # escapes contain one.
@@ -228,6 +229,8 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
                 f'"{text}" is not a valid template: fields must be written as {{name}} or {{header:NAME}}',
                 hint,
             )
+        if header and not _HEADER_NAME.fullmatch(header):
+            raise OperatorError(f'"{header}" is not a valid header name', "for example {header:user-agent}")
         if name is not None and name not in TEMPLATE_FIELDS:
             if new := ACCESS_LOG_FIELDS.get(name):
                 raise OperatorError(rename_message(name, new), f"write {{{new}}}")

@@ -176,3 +176,21 @@ def test_unreachable_instance_is_exit_status_4() -> None:
 
     assert run(unreachable).exit_code == 4
     assert run(unreachable, "-f").exit_code == 4
+
+
+def test_follow_with_since_lists_recent_changes_and_then_follows(
+    fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(_: float) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(events, "now", lambda: 1000.0)
+    monkeypatch.setattr("lb.cli.events.time.sleep", interrupt)
+    fake.says("GET /v1/changes", {"changes": [{"at": 990, "text": "reloaded", "by": None}]})
+    fake.says("GET /v1/events", created(6) + frame(6, "x:1 added"))
+
+    result = run(fake, "--follow", "--since", "1m")
+
+    assert [line.split()[-1] for line in result.stdout.splitlines()] == ["reloaded", "added"]
+    assert [each.query["since"] for each in fake.asked if each.path == "/v1/changes"] == ["940"]
+    assert asked_from(fake) == [("6", None)]

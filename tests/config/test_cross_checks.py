@@ -122,11 +122,7 @@ def test_errors_across_tables(folder: ConfigDir, text: str, messages: list[str])
             ' takes precedence over regular expressions; write that prefix as ["=/api", "~^/api/"]',
         ),
         (SMALLEST + "[access_log]\noutput = 'no/a.log'", "access_log.output: directory "),
-        (SMALLEST + "health = {}", "upstream.app.health has neither path nor type"),
-        (
-            SMALLEST + "[route.x]\nupstream = 'app'\nhost = '[a.example, b.example]'",
-            "route.x.host: [a.example, b.example] is in brackets but is not an IPv6 address",
-        ),
+        (SMALLEST + "[upstream_defaults]\nhealth.fall = 1", "upstream.app.health has neither path nor type"),
         (
             SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream") + "[node]\nworkers = 4",
             "listener.web.limits.connections is 3, less than the 4 workers",

@@ -11,6 +11,7 @@ import pytest
 from lb.config.plugins import discover_plugins
 from lb.plugin import option
 from lb.plugin.loader import load_plugin_class
+from lb.testing import call
 
 PAGE = Path(__file__).parents[2] / "docs/reference/plugins.md"
 INCLUDED = discover_plugins([], [])
@@ -51,3 +52,37 @@ def test_reference_page_lists_every_option(name: str) -> None:
 
     named = set(re.findall(r"`([a-z_]+)", part))
     assert {each.name for each in fields(config)} - named == set()
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "sent", "header", "value"),
+    [
+        (
+            "compress",
+            {"types": "*/*", "size_min": "0"},
+            "GET /\nAccept-Encoding: gzip",
+            "content-encoding",
+            "gzip",
+        ),
+        (
+            "cors",
+            {"origins": "https://a", "credentials": True, "headers": "*"},
+            "OPTIONS /\nOrigin: https://a\nAccess-Control-Request-Method: PUT\n"
+            "Access-Control-Request-Headers: x-a",
+            "access-control-allow-headers",
+            "x-a",
+        ),
+        ("redirect", {"to": "/é€"}, "GET /", "location", "/%C3%A9%E2%82%AC"),
+        ("maintenance", {"exempt_paths": "/%7eops//up"}, "GET /~ops/up", "content-type", "image/x-a"),
+    ],
+)
+def test_unusual_but_valid_setting_has_an_effect(
+    name: str, settings: dict[str, object], sent: str, header: str, value: str
+) -> None:
+    plugin = load_plugin_class(INCLUDED.files["plugin", name].to_dict(), name)
+
+    outcome = call(
+        plugin, sent, config=settings, response="200 OK\nContent-Type: image/x-a", response_body=b"a"
+    )
+
+    assert outcome.got.headers.get(header) == value

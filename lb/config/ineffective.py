@@ -1,0 +1,312 @@
+"""
+Finds settings that are valid on their own, but have no effect in combination with other settings.
+
+Such a setting is an error, because the behaviour that it asks for would silently not happen. Three
+cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-have-an-effect.md):
+
+- The setting has its default value, as in the output of `lb config show`.
+- An upstream inherits the setting from `[upstream_defaults]`.
+- The setting tunes a feature that the same table explicitly turns off.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial, reduce
+from typing import Final, NamedTuple
+
+from lb.config.plugin_refs import PluginEntry, iter_plugin_entries
+from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
+from lb.config.section import Section
+from lb.config.toml_positions import Path
+from lb.config.value_types import Size, quote_value
+from lb.errors import ClientError
+from lb.http.paths import normalise_path
+from lb.http.routing import path_matches
+from lb.telemetry.access_log_format import COMBINED, HEADER_FIELDS, TEMPLATE_FIELDS, parse_template
+
+# The health check keys that only some types of check use.
+_HEALTH_KEY_TYPES: Final = {
+    "path": ("http",),
+    "expect": ("http",),
+    "body": ("http",),
+    "host": ("http", "grpc"),
+    "service": ("grpc",),
+}
+_OIDC_CALLBACK: Final = "/-/login"  # The oidc plugin's default.
+_REMOVE: Final = "remove it"
+_BUILTIN_DEFAULTS: Final = Upstream(health=Health())
+
+
+class Ineffective(NamedTuple):
+    """A setting without effect: its key path, the reason and the fix."""
+
+    path: Path
+    message: str
+    hint: str
+
+
+def find_ineffective_settings(config: Config) -> Iterator[Ineffective]:
+    """Yield the settings that have no effect. The config must be free of other errors."""
+    yield from _check_instance(config)
+    yield from _check_redaction(config)
+    for name, listener in config.listener.items():
+        yield from _under(("listener", name), _check_listener(listener))
+    for name, route in config.route.items():
+        yield from _under(("route", name), _check_route(route, config))
+        for index, entry in enumerate(route.plugins):
+            yield from _under(("route", name, "plugins", index), _check_route_plugin(entry, route, config))
+    for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        yield from _under(path, _check_plugin(entry))
+    defaults = config.upstream_defaults or Upstream()
+    for name, upstream in config.upstream.items():
+        yield from _under(("upstream", name), _check_upstream(upstream, defaults))
+
+
+def unused_section_warnings(config: Config) -> Iterator[str]:
+    """
+    Warn about shared settings that nothing uses at present.
+
+    They are not errors, because removing the last route or listener that uses one must not make the
+    rest of the config invalid.
+    """
+    if _changed_keys(config.cache) and not any(route.cache for route in config.route.values()):
+        yield "[cache] is not used, because no route has cache = true"
+    certificates = (each for listener in config.listener.values() for each in listener.tls)
+    if _changed_keys(config.acme) and not any(each.acme for each in certificates):
+        yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
+    if config.cluster is not None and config.cluster.store is not None:
+        for key in _changed_keys(config.cluster, "voter", "voters", "election"):
+            yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
+    catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
+    for name, listener in config.listener.items():
+        routes = [key for key, route in catch_all.items() if not route.listener or name in route.listener]
+        if routes and listener.upstream not in (None, *catch_all[routes[0]].upstream_names()):
+            yield f"listener.{name}.upstream is not used, because route.{routes[0]} matches every request"
+
+
+def _matches_everything(route: Route) -> bool:
+    conditions = (value for key, value in route.conditions().items() if key != "listeners")
+    return not any(conditions) and (not route.path or "/" in route.path)
+
+
+def _under(prefix: Path, found: Iterator[Ineffective]) -> Iterator[Ineffective]:
+    return (each._replace(path=(*prefix, *each.path)) for each in found)
+
+
+def _no_effect(key: str, reason: str, hint: str = _REMOVE) -> Ineffective:
+    """Describe a dotted key that has no effect. `reason` continues "KEY has no effect"."""
+    return Ineffective(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
+
+
+def _changed_keys(section: Section, *keys: str) -> list[str]:
+    """Return those of `keys`, or of all keys, whose value differs from the default."""
+    fields = type(section).model_fields
+    return [key for key in keys or fields if getattr(section, key) != fields[key].default]
+
+
+def _check_instance(config: Config) -> Iterator[Ineffective]:
+    for index, token in enumerate(config.admin.tokens):
+        if token.role != "register" and _changed_keys(token, "weight_max"):
+            yield Ineffective(
+                ("admin", "tokens", index, "weight_max"),
+                f"weight_max has no effect on a token with role {token.role}",
+                'remove it, or set role = "register"',
+            )
+    kubernetes = config.kubernetes
+    if (kubernetes.server or "").startswith("http://") and _changed_keys(kubernetes, "ca"):
+        yield _no_effect("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
+    if not config.cache.memory:
+        for name in (name for name, route in config.route.items() if route.cache):
+            yield Ineffective(
+                ("route", name, "cache"),
+                "cache has no effect, because cache.memory is 0",
+                "increase memory in [cache], or remove this key",
+            )
+
+
+def _check_redaction(config: Config) -> Iterator[Ineffective]:
+    """Find log fields in `redact`, which would be taken for header names and still be logged."""
+    template = config.access_log.format
+    template = COMBINED if template in ("json", "combined") else template
+    headers = {header for _, _, header in parse_template(template)} | {"query", *HEADER_FIELDS.values()}
+    for index, name in enumerate(map(str.lower, config.access_log.redact)):
+        if name in TEMPLATE_FIELDS and name not in headers:
+            hint = "to omit this field, set format to a template without it"
+            yield Ineffective(
+                ("access_log", "redact", index),
+                f'{quote_value(name)} is a field of the access log, but only "query" and headers can be'
+                " redacted",
+                f'write "{HEADER_FIELDS[name]}"' if name in HEADER_FIELDS else hint,
+            )
+
+
+def _check_listener(listener: Listener) -> Iterator[Ineffective]:
+    limits = listener.limits
+    if limits.request_line > max(limits.header_size, ListenerLimits().request_line):
+        yield _no_effect(
+            "limits.request_line",
+            f"above limits.header_size ({Size().serialize(limits.header_size)}), which includes the"
+            " request line",
+            "increase limits.header_size too",
+        )
+    on_unix = [address.startswith("unix:") for address in listener.address]
+    if all(on_unix) and limits.connections_per_client and not listener.proxy_protocol:
+        yield _no_effect(
+            "limits.connections_per_client",
+            "on a Unix socket, whose clients have no IP address",
+            "use limits.connections, or enable proxy_protocol",
+        )
+    trusted = {network == "unix" for network in listener.trusted_proxies}
+    if listener.proxy_protocol and trusted.isdisjoint(on_unix):
+        yield Ineffective(
+            ("trusted_proxies",),
+            "no client of this listener can match trusted_proxies, so proxy_protocol rejects every"
+            " connection",
+            'add "unix"' if all(on_unix) else 'add the network of the proxy, such as "10.0.0.0/8"',
+        )
+
+
+def _check_route(route: Route, config: Config) -> Iterator[Ineffective]:
+    upstreams = [config.upstream[name] for name in route.upstream_names()]
+    has_upgrades = bool(route.upgrade and _changed_keys(route, "upgrade"))
+    if not upstreams:
+        # With one upstream, `split_by` applies to the splits that `lb split set` creates.
+        for key in _changed_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
+            yield _no_effect(key, "on a route without an upstream")
+    elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
+        yield _no_effect(
+            "upgrade",
+            'with an upstream that has protocol = "h2", because HTTP/2 has no Upgrade header',
+            "remove it, or use an HTTP/1.1 upstream for this route",
+        )
+    if route.respond is not None and route.timeout:
+        yield _no_effect("timeout", "on a fixed response")
+    if route.method and not {"GET", "HEAD"} & set(route.method):
+        for key in _changed_keys(route, "files", "cache"):
+            yield _no_effect(key, "on a route that matches neither GET nor HEAD", 'add "GET" to method')
+
+
+def _check_plugin(entry: PluginEntry) -> Iterator[Ineffective]:
+    """Check what a plugin cannot check itself, because it does not see which keys were written."""
+    settings = entry.settings
+    if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
+        for key in ("sample", "service"):
+            if key in settings:
+                hint = 'add endpoint = "http://127.0.0.1:4318/v1/traces"'
+                yield _no_effect(key, "without an endpoint to export spans to", hint)
+
+
+def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[Ineffective]:
+    """Check a bundled plugin against the route that it is on."""
+    upstreams = [config.upstream[name] for name in route.upstream_names()]
+    is_last = entry is route.plugins[-1]  # Otherwise later plugins see the rewritten request.
+    if entry.use == "sticky" and not upstreams:
+        yield Ineffective((), "the sticky plugin has no effect on a route without an upstream", _REMOVE)
+    elif entry.use == "rewrite" and is_last and route.respond is not None:
+        yield Ineffective(
+            (),
+            "the rewrite plugin has no effect on a fixed response",
+            "remove it; to redirect to a rewritten path, use the redirect plugin",
+        )
+    elif entry.use == "rewrite" and is_last and "host" in entry.settings:
+        if upstreams and all(each.host_header != "preserve" for each in upstreams):
+            yield _no_effect(
+                "host", "here, because the upstream's host_header replaces it", "remove one of them"
+            )
+    elif entry.use == "oidc":
+        callback = entry.settings.get("callback", _OIDC_CALLBACK)
+        if isinstance(callback, str) and not _has_oidc_route(config, callback):
+            yield Ineffective(
+                ("callback",),
+                f"no route with the oidc plugin matches the callback path {quote_value(callback)}, so"
+                " no login can finish",
+                "set callback and logout to paths that this route matches, or add them to its path",
+            )
+
+
+def _has_oidc_route(config: Config, callback: str) -> bool:
+    try:
+        path = normalise_path(callback)
+    except ClientError:
+        return True  # The plugin reports an invalid path.
+    return any(
+        path_matches(pattern, path)
+        for route in config.route.values()
+        if any(entry.use == "oidc" for entry in route.plugins)
+        for pattern in route.paths()
+    )
+
+
+def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective]:
+    own = partial(_own_keys, upstream, defaults)
+    if upstream.balance != "hash" and own("hash_key"):
+        yield _no_effect("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+    if upstream.balance == "hash" and own("slow_start"):
+        yield _no_effect(
+            "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
+        )
+    if not upstream.limits.requests_per_backend and upstream.limits.queue:
+        for key in own("limits.queue", "limits.queue_timeout"):
+            yield _no_effect(
+                key,
+                "without limits.requests_per_backend, because requests wait only for a backend that is"
+                " at its limit",
+                "add requests_per_backend to limits",
+            )
+    if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
+        yield _no_effect(
+            "retries.statuses",
+            "with attempts = 1, which counts the first attempt and so disables retries",
+            "set retries.attempts to 2 or more",
+        )
+    if not upstream.outlier.errors and not defaults.outlier.errors:
+        for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
+            yield _no_effect(
+                key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
+            )
+    if upstream.protocol == "h2" and own("keepalive.idle_max"):
+        yield _no_effect(
+            "keepalive.idle_max",
+            'with protocol = "h2", because requests share connections',
+            "remove it; keepalive.idle sets how long an idle connection stays open",
+        )
+    if upstream.health is not None:
+        own_keys = own(*(f"health.{key}" for key in Health.model_fields))
+        yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
+
+
+def _check_health(
+    upstream: Upstream, health: Health, own_keys: list[str], *, has_defaults: bool
+) -> Iterator[Ineffective]:
+    if not health.active:
+        if own_keys or not has_defaults:
+            hint = 'add path = "/healthz", or type = "tcp"'
+            if health.service:
+                hint = 'add type = "grpc"'
+            yield _no_effect("health", "without a path or a type, because no health checks run", hint)
+        return
+    for key, types in _HEALTH_KEY_TYPES.items():
+        if health.type not in types and f"health.{key}" in own_keys:
+            hint = f'remove it, or set type = "{types[0]}"'
+            yield _no_effect(f"health.{key}", f'on a health check of type "{health.type}"', hint)
+    addresses = [each.address for each in upstream.backends or ()]
+    if "health.port" in own_keys and addresses and all(each.startswith("unix:") for each in addresses):
+        yield _no_effect("health.port", "on backends that are Unix sockets")
+
+
+def _own_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
+    """Return the dotted keys whose value is neither inherited nor the built-in default."""
+    return [key for key in keys if _value_at(upstream, key) not in _default_values(defaults, key)]
+
+
+def _value_at(upstream: Upstream, key: str) -> object:
+    return reduce(getattr, key.split("."), upstream)
+
+
+def _default_values(defaults: Upstream, key: str) -> list[object]:
+    """Return the built-in default of an upstream's dotted key, and its inherited value."""
+    builtin = _value_at(_BUILTIN_DEFAULTS, key)
+    if key.startswith("health.") and defaults.health is None:
+        return [builtin]
+    return [builtin, _value_at(defaults, key)]
