@@ -31,6 +31,7 @@ from lb.config.admin import Admin, AdminTls, Token
 from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
     ErrorStatus,
+    HeaderName,
     HostPattern,
     Location,
     Method,

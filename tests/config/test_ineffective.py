@@ -143,7 +143,8 @@ def test_plugin_setting_without_effect_is_rejected(folder: ConfigDir, entry: str
     "settings",
     [
         "u.hash_key = 'client_ip'; u.limits.queue = 100",
-        "upstream_defaults = { hash_key = 'path', limits.queue = 5, keepalive.idle_max = 1 }; u.protocol = 'h2'",
+        "upstream_defaults = { hash_key = 'path', limits.queue = 5 }",
+        "upstream_defaults.keepalive.idle_max = 1; u.protocol = 'h2'",
         "upstream_defaults.slow_start = '5s'; u.balance = 'hash'",
         "upstream_defaults.health = { path = '/', body = 'ok' }; u.health.type = 'tcp'",
         "upstream_defaults.retries.statuses = 503; u.retries.attempts = 1",
