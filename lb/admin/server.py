@@ -31,7 +31,14 @@ from lb.admin.events import EventHandlers
 from lb.admin.locks import LockHandlers
 from lb.admin.member_views import cluster_view
 from lb.admin.metrics import ProbeHandlers
-from lb.admin.middleware import BODY_BYTES_MAX, JsonResponse, browser_guard, error_middleware, respond, reject_unsupported_options
+from lb.admin.middleware import (
+    BODY_BYTES_MAX,
+    JsonResponse,
+    browser_guard,
+    error_middleware,
+    reject_unsupported_options,
+    respond,
+)
 from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
 from lb.admin.reads import PluginHandlers, ReadHandlers

@@ -10,7 +10,7 @@ from pydantic import model_validator
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.secrets import PlainSecret, SharedSecrets
 from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
-from lb.config.store import StoreTls, StoreUrl, parse_store_url
+from lb.config.store import StoreTls, StoreUrl
 from lb.config.value_types import (
     Choice,
     Integer,
@@ -193,14 +193,6 @@ class Cluster(Section):
                 "remove join",
                 at=("join",),
             )
-        if self.store is not None and (self.store_password or self.store_password_file):
-            location = parse_store_url(self.store)
-            if not location.user and location.kind != "redis":  # Redis has a default user.
-                raise value_error(
-                    f"the store password has no effect, because the {location.kind} URL has no user name",
-                    f'add the user, as in "{location.kind}://accord@{location.servers[0]}"',
-                    at=("store",),
-                )
         if self.voters % 2 == 0:
             raise value_error(
                 f"voters (the number of members that elect the leader) must be odd: {self.voters} "

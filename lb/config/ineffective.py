@@ -15,9 +15,11 @@ from collections.abc import Iterator
 from functools import partial, reduce
 from typing import Final, NamedTuple
 
+from lb.config.addresses import parse_backend_address
 from lb.config.plugin_refs import PluginEntry, iter_plugin_entries
 from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
 from lb.config.section import Section
+from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
@@ -61,6 +63,7 @@ def find_ineffective_settings(config: Config) -> Iterator[Ineffective]:
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
         yield from _under(("upstream", name), _check_upstream(upstream, defaults))
+        yield from _under(("upstream", name), _check_upstream_tls(upstream, defaults))
 
 
 def unused_section_warnings(config: Config) -> Iterator[str]:
@@ -112,6 +115,15 @@ def _check_instance(config: Config) -> Iterator[Ineffective]:
                 ("admin", "tokens", index, "weight_max"),
                 f"weight_max has no effect on a token with role {token.role}",
                 'remove it, or set role = "register"',
+            )
+    cluster = config.cluster
+    if cluster is not None and cluster.store and (cluster.store_password or cluster.store_password_file):
+        store = parse_store_url(cluster.store)
+        if not store.user and store.kind != "redis":  # Redis has a default user.
+            yield Ineffective(
+                ("cluster", "store"),
+                f"the store password has no effect, because the {store.kind} URL has no user name",
+                f'add the user, as in "{store.kind}://accord@{store.servers[0]}"',
             )
     kubernetes = config.kubernetes
     if (kubernetes.server or "").startswith("http://") and _changed_keys(kubernetes, "ca"):
@@ -274,6 +286,19 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
     if upstream.health is not None:
         own_keys = own(*(f"health.{key}" for key in Health.model_fields))
         yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
+
+
+def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective]:
+    """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
+    keys = _own_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
+    if keys and upstream.backends:
+        addresses = [parse_backend_address(each.address) for each in upstream.backends]
+        if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
+            yield _no_effect(
+                "tls",
+                "here, because no backend uses TLS, so requests would be sent as plain text",
+                "put https:// before each backend's address, or remove tls",
+            )
 
 
 def _check_health(

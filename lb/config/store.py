@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Any, Final, Literal, cast
+from typing import Annotated, Any, Final, Literal, cast
 
 from pydantic import model_validator
 
 from lb.config.addresses import BadAddressError, parse_backend_address
-from lb.config.section import File, Section, require_cert_and_key, setting
-from lb.config.value_types import ValueType, quote_value, value_error
+from lb.config.section import Section, require_cert_and_key, setting
+from lb.config.value_types import FileName, ValueType, quote_value, value_error
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]
 
@@ -95,13 +95,17 @@ class StoreTls(Section):
 
     noun = "[cluster] store_tls"
 
-    ca: File = setting(
+    ca: Annotated[str, FileName(allow_empty=True)] = setting(
         "",
         "CA certificates (PEM file) for verifying the store. Defaults to the system's CAs.",
         "store-ca.pem",
     )
-    cert: File = setting("", "Client certificate (PEM file) to present if the store requests one.", "a.pem")
-    key: File = setting("", "Private key of the client certificate (PEM file).", "a.key")
+    cert: Annotated[str, FileName(allow_empty=True)] = setting(
+        "", "Client certificate (PEM file) to present if the store requests one.", "a.pem"
+    )
+    key: Annotated[str, FileName(allow_empty=True)] = setting(
+        "", "Private key of the client certificate (PEM file).", "a.key"
+    )
 
     @model_validator(mode="after")
     def _check_cert_and_key(self) -> StoreTls:

@@ -32,7 +32,7 @@ def test_write_with_an_unsupported_option_changes_nothing(
     revision = office.instance.store.registry.revision
     body = {"tag": "a"} if path.startswith(PURGES) else None
 
-    response = office.ask(method, path, body, headers=headers)
+    response = office.ask(method, path, body, **headers)  # type: ignore[arg-type]
 
     assert response.status == 400
     assert response.plain["hint"].startswith("remove ")

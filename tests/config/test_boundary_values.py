@@ -31,10 +31,11 @@ from lb.config.load import ConfigErrors, load
 from lb.config.plugin_settings import build_settings_section, check_settings
 from lb.config.plugins import discover_plugins
 from lb.config.schema import Config
-from lb.config.secrets import DUMP_PLAINTEXT
+from lb.config.secrets import ALLOW_REDACTED
 from lb.config.section import Section, config_keys, find_section_type
 from lb.config.validate import _flatten_annotations
-from lb.config.value_types import Choice, Integer, Size, Text
+from lb.config.value_types import FileName, Integer, Size, Text
+from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeClient
 from lb.health.prober import ProbeTargets
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
@@ -64,7 +65,7 @@ BASE: dict[str, Any] = {
     "route": {"x": {"upstream": "x"}},
     "upstream": {"x": {"backends": {"address": "127.0.0.1:1"}}},
 }
-CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}}
+CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "s" * 16}
 TOKEN = {"name": "a", "role": "register", "upstreams": "x"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
 # Settings that a key needs next to it, by the longest prefix of the key. None removes a key of BASE.
@@ -74,6 +75,8 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "admin.tls": {"admin": {"tls": PAIR}},
     "admin.client_ca": {"admin": {"tls": PAIR}},
     "cluster": {"cluster": CLUSTER},
+    "cluster.listen": {"cluster": CLUSTER, "node": {"name": "a"}},
+    "cluster.secret_file": {"cluster": CLUSTER | {"secret": None}},
     "cluster.tls": {"cluster": CLUSTER | {"tls": PAIR | {"ca": "a.pem"}}},
     "cluster.store_tls": {"cluster": CLUSTER | {"store": "redis://a", "store_tls": PAIR}},
     "acme.eab_id": {"acme": {"eab_key": "a"}},
@@ -82,6 +85,9 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "listener.tls": {"listener": {"x": {"tls": PAIR}}},
     "listener.tls.acme": {},
     "listener.client_": {"listener": {"x": {"tls": PAIR, "client_auth": "request", "client_ca": "a.pem"}}},
+    "listener.pass_client_cert": {
+        "listener": {"x": {"tls": PAIR, "client_auth": "request", "client_ca": "a.pem"}}
+    },
     "listener.proxy_protocol": {"listener": {"x": {"trusted_proxies": "127.0.0.1"}}},
     "listener.replace_errors": {"listener": {"x": {"error_pages": {"400": "a", "599": "a"}}}},
     "listener.limits.request_line": {"listener": {"x": {"limits": {"header_size": "1MiB"}}}},
@@ -143,7 +149,7 @@ def scalar_fields(section: type[Section], prefix: str = "") -> Iterator[tuple[st
 def candidates(field: FieldInfo) -> list[Any]:
     """Return the boundary values of a field, in each shape that its type has."""
     kinds = list(_flatten_annotations((*field.metadata, field.annotation)))
-    names_file = any(type(kind).__name__ in ("FileName", "LogOutput") for kind in kinds)
+    names_file = any(isinstance(kind, FileName) for kind in kinds)
     values = ["", ".", "a", "a.pem", "a.key", "é\n", LONG] if names_file else [*STRINGS, *URL_PATHS]
     for kind in kinds:
         if isinstance(kind, Integer):
@@ -152,7 +158,7 @@ def candidates(field: FieldInfo) -> list[Any]:
             values += [f"{each}B" for each in (kind.minimum, kind.minimum + 1, kind.maximum)]
         elif isinstance(kind, Text) and not names_file:
             values += ["a" * (kind.bytes_max or 40_000), "a" * 40_001]
-        values += getattr(kind, "options", ()) if isinstance(kind, Choice) or not names_file else ()
+        values += [*getattr(kind, "options", ()), *getattr(kind, "keywords", ())]
     if any(get_origin(each) is dict for each in (field.annotation, *get_args(field.annotation))):
         key, value = next(iter((field.examples or [{"a": "a"}])[0].items()))
         value = "a" if names_file else value
@@ -216,8 +222,9 @@ class Bench:
             checked = load(str(self.file), {}).config
         except ConfigErrors:
             return False
+        Config.model_validate(checked.model_dump(mode="json"), context=ALLOW_REDACTED)  # `lb config diff`
         # The parser process sends the config to the controller as JSON.
-        sent = orjson.dumps(checked.model_dump(mode="json", context=DUMP_PLAINTEXT))
+        sent = orjson.dumps(config_to_dict(checked))
         inputs = SnapshotInputs(Config.model_validate(orjson.loads(sent)), Registry(id="a"))
         self.serve(inputs)
         self.proxy.call(lambda: self.probe(inputs))

@@ -89,7 +89,7 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
             ["5:15 the secret must be set either inline or in a file, not both"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_password = "x"\n'
+            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://lb@127.0.0.1"\nstore_password = "x"\n'
             'store_password_file = "x"',
             ["5:23 the password must be set either inline or in a file, not both"],
         ),

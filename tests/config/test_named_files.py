@@ -51,7 +51,7 @@ def test_path_to_an_unusable_file_is_reported(folder: ConfigDir, key: str, kind:
         pytest.skip("this path may be a directory")
     file = folder.path / "odd"
     KINDS[kind](file)
-    text = NAMED[key].replace("{group}", GROUP).replace("{store}", 'store = "etcd://127.0.0.1"\n')
+    text = NAMED[key].replace("{group}", GROUP).replace("{store}", 'store = "etcd://lb@127.0.0.1"\n')
 
     problems = folder.errors(text.format(file=file) + REST)
 
