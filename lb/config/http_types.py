@@ -428,7 +428,7 @@ class HostPattern(ValueType):
                     'a wildcard is allowed only at the start, as in "*.example.com"; you can also'
                     " list several hosts"
                 )
-            raise value_error(f"{quote_value(text)} is not a host", hint or 'for example "api.example.com"')
+            raise value_error(f"{quote_value(text)} is not a host", hint)
         return text.removesuffix(".")
 
 

@@ -34,7 +34,7 @@ from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED
 from lb.config.section import Section, config_keys, find_section_type
 from lb.config.validate import _flatten_annotations
-from lb.config.value_types import FileName, Integer, Size, Text
+from lb.config.value_types import FileName, Integer, LogOutput, Size, Text
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeClient
 from lb.health.prober import ProbeTargets
@@ -152,7 +152,9 @@ def candidates(field: FieldInfo) -> list[Any]:
     names_file = any(isinstance(kind, FileName) for kind in kinds)
     values = ["", ".", "a", "a.pem", "a.key", "é\n", LONG] if names_file else [*STRINGS, *URL_PATHS]
     for kind in kinds:
-        if isinstance(kind, Integer):
+        if isinstance(kind, LogOutput):  # Logging must not change the files that other keys read.
+            values = [each for each in values if not each.startswith("a")] + [LONG, "b.log"]
+        elif isinstance(kind, Integer):
             values += [kind.minimum - 1, kind.minimum, kind.maximum, kind.maximum + 1]
         elif isinstance(kind, Size):
             values += [f"{each}B" for each in (kind.minimum, kind.minimum + 1, kind.maximum)]

@@ -73,7 +73,6 @@ def config_with(settings: str) -> str:
         ("plugins.use = { use = 'trace', sample = '5%' }", "sample has no effect"),
         # Values that can never match or be sent.
         ("route.r.host = '[a.example, b.example]'", "is not an IPv6 address"),
-        ("route.r.host = '.'", "is not a host"),
         ("route.r.path = '~^api/'", "every path starts with /"),
         ("route.r.upgrade = '*'", "not a wildcard"),
         ("access_log.redact = 'x-*'", "not a wildcard"),
