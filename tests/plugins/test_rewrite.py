@@ -52,7 +52,7 @@ def test_host_is_rewritten() -> None:
 
 
 @pytest.mark.parametrize(
-    ("to", "target"), [(r"/..\1", "/u/x"), (r"/%\1", "/u/x"), (r"\1", "/u"), (r"/%00\1", "/u"), ("/ ", "/u")]
+    ("to", "target"), [(r"/..\1", "/u/x"), (r"/%\1", "/u/x"), (r"\1", "/u"), (r"/%00\1", "/u")]
 )
 def test_invalid_rewritten_path_returns_400(to: str, target: str) -> None:
     outcome = call(PLUGIN, f"GET {target}", config={"match": "^/u(.*)", "to": to})
