@@ -48,6 +48,7 @@ EXCLUDED: Final = {
             "lb/proxy/clients/proxy_header.py",
             "lb/proxy/bodies/splice_download.py",
             "lb/proxy/sockets/tls_contexts.py",
+            "lb/proxy/static/precompressed.py",
             "lb/telemetry/daemon_log.py",
             "lb/telemetry/exposition.py",
             "lb/telemetry/line_writer.py",

@@ -238,6 +238,8 @@ class Files:
         public: Serve only world-readable files.
         resolved: The real path of `folder` when the config was loaded, which shows whether two
             routes serve the same files.
+        dotfiles: Glob patterns for the names with a leading dot that may be served.
+        internal_directories: The directories of internal routes, which this route must not serve.
     """
 
     folder: str
@@ -247,6 +249,8 @@ class Files:
     links: bool = False
     public: bool = False
     resolved: str = ""
+    dotfiles: tuple[str, ...] = ()
+    internal_directories: tuple[str, ...] = ()
 
 
 UPGRADE: Final = ("websocket",)  # the Upgrade protocols that a route allows by default
@@ -283,6 +287,9 @@ class Route:
         cookies: Pairs of a cookie name and a pattern.
         query: Pairs of a decoded query parameter name and a pattern.
         split: Pairs of an upstream and its fraction, in config order. The fractions sum to 1.
+        internal_files: The files of an internal route, which only X-Accel-Redirect can reach. To
+            clients, such a route is a fixed 404 response without `files`.
+        x_accel_redirect: The names of the internal routes to which backends may redirect.
     """
 
     name: str
@@ -300,6 +307,8 @@ class Route:
     upgrade: tuple[str, ...] = UPGRADE
     plugins: tuple[PluginUse, ...] = ()
     files: Files | None = None
+    internal_files: Files | None = None
+    x_accel_redirect: tuple[str, ...] = ()
     cache: RouteCache | None = None
     cookies: tuple[tuple[str, str], ...] = ()
     query: tuple[tuple[str, str], ...] = ()

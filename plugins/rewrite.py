@@ -35,12 +35,14 @@ class _ReverseMapping:
         public: The prefix that was stripped from the request's path, or "".
         internal: The prefix that was added to it, or "".
         nested: The backend's own path starts with `public` too, as in a request for /admin/admin/.
+        requested: The path that the client requested.
     """
 
     host: str
     public: str
     internal: str
     nested: bool
+    requested: str
 
     def path(self, path: str) -> str:
         """Return the client's path for an absolute path of the backend."""
@@ -56,6 +58,8 @@ class _ReverseMapping:
         parts = _URL.fullmatch(url)
         assert parts is not None, "internal error: the pattern matches every string"
         origin, authority, path, rest = parts.groups("")
+        if not origin and path == self.requested + "/":
+            return url  # Static files redirect a directory with the client's own path.
         if origin and _without_default_port(authority) != self.host:
             if _without_default_port(authority) not in backend_hosts:
                 return url
@@ -190,7 +194,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
         stripped = _is_below(req.path_with_params, self._strip) or _is_below(req.path, self._strip)
         public = self._strip if stripped else ""
         nested = _is_below(req.path[len(public) :], public)
-        return _ReverseMapping(_without_default_port(req.host), public, self._add, nested)
+        return _ReverseMapping(_without_default_port(req.host), public, self._add, nested, req.path)
 
     def _rewrite_response(self, req: Request, res: Response) -> None:
         """The `on_response` hook, if `redirects` or `cookie_path` is set."""

@@ -8,7 +8,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from lb.http.file_guards import FileRequest, GuardTable
-from lb.http.static_paths import HTML_SUFFIX, INDEX, mount_prefix, resolve_file_name
+from lb.http.routing import path_matches
+from lb.http.static_mounts import Mount
+from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_page
 from lb.http.value_patterns import ValueLookup
 from lb.model import Route, WorkerConfig
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
@@ -21,36 +23,43 @@ async def add_file_lookup(
     result: dict[str, Any], config: WorkerConfig, values: ValueLookup
 ) -> dict[str, Any]:
     """Add the result of the file lookup to an explanation, if its route serves static files."""
-    names = [  # One entry per path of the route; at most one matches the request.
-        (resolve_file_name(result["path"].encode(), mount_prefix(route.path)), route)
-        for route in config.routes
-        if route.name == result["route"] and route.files is not None
-    ]
-    if not names:
+    routes = [each for each in config.routes if each.name == result["route"]]  # one for each path
+    route = next((each for each in routes if path_matches(each.path, result["path"])), None)
+    if route is not None and route.internal_files is not None:
+        return result | {"reason": f"route {route.name} is internal, so only X-Accel-Redirect can reach it"}
+    if route is None or route.files is None:
         return result
-    name, route = next((each for each in names if each[0] is not None), names[0])
+    table = await asyncio.to_thread(GuardTable, config, config.listeners)
+    mount = Mount(route.path, route.files, table.plugins_of(result["listener"], route))
+    name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     try:
-        lookup = asyncio.to_thread(_find_file, route, name, config.private)
+        lookup = asyncio.to_thread(_find_file, route, mount, name, config.private)
         missing, file, real = await asyncio.wait_for(lookup, LOOKUP_TIMEOUT_S)
     except TimeoutError:
         missing, file, real = "the disk did not respond in time", "", ""
     if not missing and result["method"] in ("GET", "HEAD"):
         request = FileRequest(result["host"], result["path"], result["method"], values)
-        table = await asyncio.to_thread(GuardTable, config, config.listeners)
         guards = table.for_route(result["listener"], route)
         guard = guards and guards.find_guard(request, file, real, file.removeprefix(name or ""))
         if guard:
             reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
             return result | _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}
-    return result | _explain_file_result(result, route, name or "", missing)
+    accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
+    is_page = wants_page(name or result["path"], accept, destination, dict(route.files.types))
+    return result | _explain_file_result(result, route, name or "", missing, is_page=is_page)
 
 
-def _find_file(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str, str, str]:
+def _find_file(
+    route: Route, mount: Mount, name: str | None, private: tuple[str, ...]
+) -> tuple[str, str, str]:
     """Return ("", name, name with symlinks resolved), or (reason, "", "") if there is no file."""
     files = route.files
     assert files is not None, "internal error: the route serves no files"
     if name is None:
         return "not a valid file name", "", ""
+    if mount.hides(name):
+        return "a name starts with a dot and does not match allow_dotfiles", "", ""
+    private = (*private, *files.internal_directories)
     is_directory = not name or name.endswith("/")
     reason = ""
     for full in (name + INDEX,) if is_directory else (name, f"{name}/{INDEX}", name + HTML_SUFFIX):
@@ -65,7 +74,9 @@ def _find_file(route: Route, name: str | None, private: tuple[str, ...]) -> tupl
     return reason, "", ""
 
 
-def _explain_file_result(result: Mapping[str, Any], route: Route, name: str, missing: str) -> dict[str, Any]:
+def _explain_file_result(
+    result: Mapping[str, Any], route: Route, name: str, missing: str, *, is_page: bool
+) -> dict[str, Any]:
     files = route.files
     assert files is not None, "internal error: the route serves no files"
     if result["method"] not in ("GET", "HEAD"):
@@ -82,6 +93,10 @@ def _explain_file_result(result: Mapping[str, Any], route: Route, name: str, mis
     reason = f"{result['reason']}; in {files.folder}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
         return {"reason": reason}
+    if files.missing and is_page:
+        status = 404 if files.missing.endswith(NOT_FOUND) else 200
+        reason += f"; the request gets the fallback page {files.missing}"
+        return _NO_UPSTREAM | {"answer": "respond", "status": status, "reason": reason}
     if files.missing:
         reason += f"; requests for an HTML page get {files.missing}"
     return _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}

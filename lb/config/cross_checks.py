@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -11,11 +12,12 @@ from lb.config.addresses import Address, parse_backend_address, parse_listen_add
 from lb.config.ineffective import find_ineffective_settings, unused_section_warnings
 from lb.config.lint_auth_bypass import build_match_routes, find_auth_bypasses
 from lb.config.lint_shadowed_routes import find_shadowed_routes
-from lb.config.schema import Cluster, Config, Listener, ListenerLimits
+from lb.config.schema import Cluster, Config, Listener, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
 from lb.http import routing
+from lb.http.file_guards import NON_AUTH_PLUGINS
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
@@ -57,6 +59,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
         findings += (Finding(*each, at_key=True) for each in find_ineffective_settings(config))
+        findings += [*_check_accel_redirects(config), *_check_internal_directories(config)]
     return findings
 
 
@@ -225,6 +228,49 @@ def _check_listener_upstreams(config: Config) -> Iterator[Finding]:
             )
 
 
+def _check_accel_redirects(config: Config) -> Iterator[Finding]:
+    """Find names in `x_accel_redirect` that are not internal routes for the same requests."""
+    internal = sorted(name for name, route in config.route.items() if route.internal)
+    for name, route in config.route.items():
+        for index, wanted in enumerate(route.x_accel_redirect):
+            path: Path = ("route", name, "x_accel_redirect", index)
+            target = config.route.get(wanted)
+            if target is None:
+                hint = did_you_mean(wanted, internal) or f"add [route.{wanted}] with internal = true"
+                yield Finding(path, f"unknown route {quote_value(wanted)}", hint)
+            elif not target.internal:
+                hint = f"add internal = true to [route.{wanted}]"
+                yield Finding(path, f"route {quote_value(wanted)} is not an internal route", hint)
+            elif key := _disjoint_condition(route, target):
+                message = f"route {quote_value(wanted)} has no {key} in common with this route"
+                yield Finding(path, message, f"remove {key} from [route.{wanted}], or extend it")
+
+
+def _disjoint_condition(one: Route, other: Route) -> str:
+    """Return "listener" or "host" if no request can match both routes because of that key."""
+    if one.listener and other.listener and not set(one.listener) & set(other.listener):
+        return "listener"
+    pairs = [(a.lower(), b.lower()) for a in one.host for b in other.host]
+    if pairs and not any(routing.host_matches(a, b) or routing.host_matches(b, a) for a, b in pairs):
+        return "host"
+    return ""
+
+
+def _check_internal_directories(config: Config) -> Iterator[Finding]:
+    """Find routes that would give every client the whole directory of an internal route."""
+    routes = config.route.items()
+    internal = {os.path.realpath(each.files): name for name, each in routes if each.internal and each.files}
+    for name, route in routes if internal else ():
+        is_open = not route.internal and all(use.use in NON_AUTH_PLUGINS for use in route.plugins)
+        if is_open and route.files and (owner := internal.get(os.path.realpath(route.files))):
+            yield Finding(
+                ("route", name, "files"),
+                f"this is the directory of the internal route {quote_value(owner)}, so any client could"
+                " download its files",
+                "use separate directories, or protect this route with a plugin such as basic_auth",
+            )
+
+
 def _check_not_empty(config: Config) -> Iterator[Finding]:
     # Reloading a file that an editor has just truncated must not remove everything.
     if not config.listener and not config.route and not config.upstream:
@@ -247,6 +293,11 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _acme_port_warnings(config.listener)
     unused = [f"upstream.{name}" for name in config.upstream if name not in used]
     yield from _warn_for_each(unused, "is not used by any listener or route")
+    redirected = {target for route in config.route.values() for target in route.x_accel_redirect}
+    unused = [
+        f"route.{name}" for name, each in config.route.items() if each.internal and name not in redirected
+    ]
+    yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
     yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     bouncing = [

@@ -18,7 +18,7 @@ from lb.config.rollout import AppliedRollout, StoredRollout, shared_digest
 from lb.config.schema import Config, Node
 from lb.config.secret_files import read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles
-from lb.config.static_files import unreadable_file_warnings, with_private_paths
+from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_private_paths
 from lb.config.validate import (
     build_config_errors,
     find_referenced_files,
@@ -104,6 +104,7 @@ def load(
         *cert_warnings,
         *plugins.warnings,
         *unreadable_file_warnings(config),
+        *hidden_file_warnings(config),
     )
     if not at_start:  # At startup, the log writer reports this itself.
         all_warnings += tuple(_missing_log_dir_warnings(config))

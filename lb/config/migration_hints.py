@@ -167,6 +167,8 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "try_files": "write files, and fallback or upstream for files that do not exist",
         "index": "remove it: index.html is always the index file of a directory",
         "expires": 'write cache_control = "max-age=3600", in seconds',
+        "dotfiles": 'write allow_dotfiles = [".pnpm-*"]',
+        "handle_response": "for X-Accel-Redirect, write x_accel_redirect and add an internal route",
         "gzip_static": "remove it: precompressed .br and .gz files are served automatically",
         "error_page": "write error_pages in the listener",
         "proxy_cache": "write cache = true",

@@ -563,6 +563,9 @@ class Route(Section):
         static_files.TYPES
     )
     external_symlinks: Bool = static_files.EXTERNAL_SYMLINKS
+    allow_dotfiles: OneOrMany[Annotated[str, static_files.DotfilePattern()]] = static_files.ALLOW_DOTFILES
+    internal: Bool = static_files.INTERNAL
+    x_accel_redirect: OneOrMany[NameStr] = static_files.X_ACCEL_REDIRECT
     body_max: Bytes | None = setting(
         None,
         "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",

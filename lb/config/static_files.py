@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -10,14 +11,19 @@ from typing import TYPE_CHECKING, Final
 
 from lb.config.permission_hints import permission_hint
 from lb.config.section import setting
-from lb.config.value_types import PublicText, ValueType, quote_value, suggest, value_error
-from lb.http.static_paths import resolve_file_name
+from lb.config.value_types import PublicText, Text, ValueType, quote_value, suggest, value_error
+from lb.http.static_paths import is_bundler_output, is_hidden, resolve_file_name
 from lb.support.safe_open import OUTPUTS, describe_read_error
 
 if TYPE_CHECKING:
     from lb.config.schema import Config, Route
 
-CHECKED_ENTRIES_MAX: Final = 1_000  # directory entries that are checked for readability
+CHECKED_ENTRIES_MAX: Final = 1_000  # directory entries that are checked for readability or for dotfiles
+# The keys that have an effect on an internal route, which never handles a client's request.
+INTERNAL_KEYS: Final = (
+    *("listener", "host", "path", "files", "internal"),
+    *("cache_control", "types", "external_symlinks", "allow_dotfiles"),
+)
 
 FILES: Final = setting(
     None,
@@ -39,6 +45,48 @@ TYPES: Final = setting(
     {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
 )
 EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
+ALLOW_DOTFILES: Final = setting(
+    [],
+    "Glob patterns for files and directories in `files` that are served although their names start"
+    " with a dot. A pattern without a slash matches a name at any depth, and a pattern with a slash"
+    " matches a path from the top of `files`. Wildcards never match names such as `.env` and `.git`.",
+    [".pnpm-*", "/.vite/manifest.json"],
+)
+INTERNAL: Final = setting(
+    False,
+    "Serve `files` only if a backend names one in an X-Accel-Redirect header. Clients that request"
+    " this route's path get a 404 response.",
+    True,
+)
+X_ACCEL_REDIRECT: Final = setting(
+    [],
+    "Internal routes whose files the backends of this route may send with an X-Accel-Redirect header."
+    " Without this key, a response with that header becomes a 502 response, unless the client is a"
+    " trusted proxy.",
+    ["downloads"],
+)
+
+
+@dataclass(frozen=True, slots=True)
+class DotfilePattern(Text):
+    """A glob pattern for names that start with a dot."""
+
+    description = 'glob pattern, such as ".pnpm-*"'
+
+    def parse(self, value: object) -> str:
+        """Accept a pattern that can match a hidden name, and remove any trailing slash."""
+        text = Text.parse(self, value).rstrip("/")
+        parts = text.removeprefix("/").split("/")
+        if "**" in text:
+            hint = 'a pattern without a slash, such as ".pnpm-*", matches at any depth'
+            raise value_error(f"{quote_value(value)} contains **, which is not supported", hint)
+        if any(part in ("", ".", "..") for part in parts):
+            hint = 'write a name such as ".pnpm-*", or a path such as "/assets/.pnpm-*"'
+            raise value_error(f"{quote_value(value)} has an empty, . or .. segment", hint)
+        if not any(part[0] == "." for part in parts):
+            hint = 'write the leading dot, as in ".pnpm-*"'
+            raise value_error(f"{quote_value(value)} has no name that starts with a dot", hint)
+        return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +132,13 @@ class ContentType(HeaderValue):
 
 def validate_static_files(route: Route) -> None:
     """Reject invalid combinations of a route's static file keys."""
+    if route.internal and route.files is not None:
+        _validate_internal_route(route)
+    if route.x_accel_redirect and route.upstream is None:
+        hint = "set it on the route that forwards requests to the application"
+        raise value_error("x_accel_redirect has no effect without upstream", hint, at=("x_accel_redirect",))
     if route.files is None:
-        for key in ("fallback", "cache_control", "types", "external_symlinks"):
+        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal"):
             if getattr(route, key):
                 raise value_error(f"{key} has no effect without files", "add files", at=(key,))
     elif route.respond is not None:
@@ -104,6 +157,13 @@ def validate_static_files(route: Route) -> None:
         if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
             message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
             raise value_error(message, suggest("/index.html"), at=("fallback",))
+
+
+def _validate_internal_route(route: Route) -> None:
+    for key, field in type(route).model_fields.items():
+        if key not in INTERNAL_KEYS and getattr(route, key) != field.get_default(call_default_factory=True):
+            hint = "remove it, or move it to the route that sets x_accel_redirect"
+            raise value_error(f"{key} has no effect on an internal route", hint, at=(key,))
 
 
 def with_private_paths(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
@@ -158,6 +218,38 @@ def unreadable_file_warnings(config: Config) -> Iterator[str]:
             yield f"route.{name}.files: {denied}: {describe_read_error(error)}" + (
                 f"; {hint}" if hint else ""
             )
+
+
+def hidden_file_warnings(config: Config) -> Iterator[str]:
+    """Warn about each route that hides a script or style sheet because of a dot in its name."""
+    for name, route in config.route.items():
+        if route.files is None or (route.path and all(path[0] == "=" for path in route.path)):
+            continue
+        for file in _bundled_dotfiles(route.files):
+            if is_hidden(file, route.allow_dotfiles):
+                yield (
+                    f"route.{name}.files: {file} is not served, because its name starts with a dot;"
+                    " if the site needs it, add a pattern for it to allow_dotfiles"
+                )
+                break
+
+
+def _bundled_dotfiles(top: str) -> Iterator[str]:
+    """Yield the dotfiles in subdirectories that look like a bundler's output, breadth first."""
+    pending, left = deque([""]), CHECKED_ENTRIES_MAX
+    while pending and left:
+        directory = pending.popleft()
+        try:
+            with os.scandir(os.path.join(top, directory)) as found:
+                entries = [(each.name, each.is_dir(follow_symlinks=False)) for each in islice(found, left)]
+        except OSError:  # `unreadable_file_warnings` reports this.
+            continue
+        left -= len(entries)
+        for name, is_directory in entries:
+            if name[0] != "." and is_directory:
+                pending.append(f"{directory}{name}/")
+            elif name[0] == "." and directory and is_bundler_output(name):
+                yield directory + name
 
 
 def _can_read(path: str) -> bool:

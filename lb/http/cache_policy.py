@@ -191,7 +191,9 @@ def check_storable(
         now: Unix time in seconds, used if the response has Expires but no Date.
     """
     directives, targeted = _parse_directives(lines)
-    reason = _no_store_reason(status, lines, directives)
+    # The backend must authorise each download that it redirects to a file.
+    reason = "X-Accel-Redirect" if header_values(lines, b"x-accel-redirect") else ""
+    reason = reason or _no_store_reason(status, lines, directives)
     if reason:
         return f"CDN-{reason}" if targeted and reason.startswith("Cache-Control") else reason
     freshness = _compute_freshness(directives, b"" if targeted else lines, defaults, now)

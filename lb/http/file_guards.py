@@ -9,6 +9,8 @@ and query of the request. If one of them belongs to a guard, the file is withhel
 A route is a guard if it has an access-control plugin that the serving route lacks, or returns an
 error status, or takes over the file's own URL. Deliberate exceptions are respected: a route does
 not count if the serving route outranks it, or if it covers the serving route's whole directory.
+The same applies to a file that a backend names in X-Accel-Redirect, except that only an error status
+or a plugin that the request has not passed makes a guard.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from lb.http.paths import normalise_path
 from lb.http.routing import Router, host_matches, path_matches
+from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import ValueLookup
@@ -33,7 +36,10 @@ NON_AUTH_PLUGINS: Final = frozenset((
     "rewrite", "sticky", "trace",
 ))  # fmt: skip
 _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
-_ANY_NAME: Final = "/%01"  # A segment that only a pattern for a whole directory matches.
+
+
+# A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
+_DirectoryUrl = tuple[Route, str, str]
 
 
 class FileRequest:
@@ -57,14 +63,37 @@ class GuardTable:
         self._routes = [_with_canonical_path(route) for route in config.routes]
         self._router = Router(self._routes, listeners, ())
         self._plugins = {each.name: (*config.plugins, *each.plugins) for each in listeners}
+        self._mounts: dict[str, list[_DirectoryUrl]] = {}  # by listener
+
+    def plugins_of(self, listener: str, route: Route) -> tuple[PluginUse, ...]:
+        """Return all plugins that run for a route on a listener, in order."""
+        return (*self._plugins.get(listener, ()), *route.plugins)
 
     def for_route(self, listener: str, route: Route) -> FileGuards | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
-        routes = [each for each in self._routes if listener in (each.listeners or (listener,))]
+        routes = self._routes_on(listener)
         if not any(each.files is None or _has_extra_auth_plugin(each, route) for each in routes):
             return None
-        plugins = (*self._plugins.get(listener, ()), *route.plugins)
-        return FileGuards(self._router, listener, _with_canonical_path(route), routes, plugins)
+        mounts, plugins = self._mounts_on(listener), self.plugins_of(listener, route)
+        return FileGuards(self._router, listener, _with_canonical_path(route), mounts, plugins)
+
+    def for_internal_route(self, listener: str, internal: Route, source: Route) -> FileGuards:
+        """Return the guards of an internal route's files, for requests that the route `source` took."""
+        route = replace(_with_canonical_path(internal), files=internal.internal_files, plugins=source.plugins)
+        mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]
+        return FileGuards(self._router, listener, route, mounts, ())
+
+    def _routes_on(self, listener: str) -> list[Route]:
+        return [each for each in self._routes if listener in (each.listeners or (listener,))]
+
+    def _mounts_on(self, listener: str) -> list[_DirectoryUrl]:
+        if listener not in self._mounts:
+            self._mounts[listener] = [
+                found
+                for route in self._routes_on(listener)
+                for found in _directory_urls(route, self.plugins_of(listener, route))
+            ]
+        return self._mounts[listener]
 
 
 class FileGuards:
@@ -75,7 +104,7 @@ class FileGuards:
         router: Router,
         listener: str,
         route: Route,
-        routes: Sequence[Route],
+        mounts: Sequence[_DirectoryUrl],
         plugins: Sequence[PluginUse],
     ) -> None:
         files = route.files
@@ -84,11 +113,9 @@ class FileGuards:
         self._listener = listener
         self._route = route
         roots = self._roots = _root_paths(files)
-        # Each route that may serve the same files, once for each path of its directory.
-        mounts = [(each, root) for each in routes if each.files for root in _root_paths(each.files)]
-        self._mounts = [
-            (each, root)
-            for each, root in mounts
+        self._mounts = [  # those that may serve the same files
+            (each, prefix, root)
+            for each, prefix, root in mounts
             if files.links or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
         uses = [json.loads(use.settings) for use in plugins if use.plugin == "rewrite"]
@@ -126,12 +153,13 @@ class FileGuards:
         if real[:1] == "/":
             file_paths.append(real)
         urls: dict[str, str] = {}
-        for mount, root in self._mounts:
+        for mount, prefix, root in self._mounts:
             if mount.hosts and not any(host_matches(each, host) for each in mount.hosts):
                 continue
-            prefix = mount_prefix(mount.path)
             above = [each[len(root) - 1 : -1] for each in self._roots if each.startswith(root)]
             base_url = prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.path)
+            if mount.name == self._route.name and prefix != mount_prefix(mount.path):
+                base_url = mount_prefix(self._route.path)  # A rewrite creates no exception.
             for file_path in file_paths:
                 if file_path.startswith(root):
                     url = prefix + _percent_encode(file_path[len(root) - 1 :])
@@ -162,9 +190,10 @@ class FileGuards:
 
     def _overrides_guard(self, guard: Route, request: FileRequest, method: str, base_url: str) -> bool:
         """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
-        if path_matches(guard.path, request.path):
+        # A backend chooses an internal route by name, so precedence does not apply to it.
+        if self._route.internal_files is None and path_matches(guard.path, request.path):
             return self._find_other_route(request, request.path, method) is None
-        return path_matches(guard.path, base_url + _ANY_NAME)
+        return path_matches(guard.path, base_url + ANY_NAME)
 
     def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
@@ -175,6 +204,7 @@ class FileGuards:
         if other.files is not None or _is_redirected(other, path):
             return False
         respond = other.respond
+        exact = exact and self._route.internal_files is None  # Clients never have that URL anyway.
         if respond is None:
             return exact
         if respond.location and urlsplit(respond.location).path in aliases:
@@ -211,6 +241,19 @@ def _url_aliases(url: str) -> list[str]:
         directory = plain.removesuffix(INDEX)
         found += [directory, directory[:-1] or "/"]
     return found
+
+
+def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_DirectoryUrl]:
+    """Return the URL prefixes at which a route serves a directory, also through a rewrite."""
+    if route.files is None:
+        return []
+    mount = Mount(route.path, route.files, plugins)
+    urls = dict.fromkeys([(mount.prefix, ""), *mount.directories.items()])
+    return [
+        (route, _canonical_path(url), root + below)
+        for url, below in urls
+        for root in _root_paths(route.files)
+    ]
 
 
 def _root_paths(files: Files) -> list[str]:

@@ -156,9 +156,8 @@ class ResponseHead:
 
 
 RESPONSE_FIELDS: Final = (
-    "block", "grpc_status", "chunked", "close", "has_date", "keep_alive", "forwarded", "length",
-    "names",
-    "persistent", "plain", "trailer", "upgrade",
+    "accel_redirect", "block", "grpc_status", "chunked", "close", "has_date", "keep_alive", "forwarded",
+    "length", "names", "persistent", "plain", "trailer", "upgrade",
 )  # fmt: skip
 
 
@@ -180,6 +179,7 @@ class ResponseFields:
         self.persistent = False  # Connection: keep-alive, which HTTP/1.0 needs for persistence
         self.has_date = False
         self.grpc_status = 0
+        self.accel_redirect = False  # `forwarded` has an X-Accel-Redirect header with a value
         self.keep_alive = -1
         self.forwarded = b""
         self.plain = False  # see RequestFields
@@ -193,6 +193,7 @@ class ResponseFields:
         fields.forwarded, fields.plain, fields.has_date = self.forwarded, self.plain, self.has_date
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
         fields.persistent, fields.keep_alive = self.persistent, self.keep_alive
+        fields.accel_redirect = self.accel_redirect
         fields.grpc_status, fields.trailer, fields.upgrade = (self.grpc_status, self.trailer, self.upgrade)
         return fields
 

@@ -9,7 +9,8 @@ machines.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Final
 from urllib.parse import quote
 
@@ -24,7 +25,17 @@ NOT_FOUND: Final = "404.html"  # The name that static site generators use.
 UNKNOWN_TYPE: Final = "application/octet-stream"
 # Content codings and their file extensions, in order of preference: Brotli files are smaller.
 CODINGS: Final = (("br", ".br"), ("gzip", ".gz"))
-_WELL_KNOWN: Final = ".well-known"  # The only dot-prefixed name that is served (RFC 8615).
+_WELL_KNOWN: Final = ".well-known"  # The only dot-prefixed name that is served by default (RFC 8615).
+# Dotfiles that commonly hold credentials or source code. A wildcard never allows them.
+_SENSITIVE: Final = re.compile(
+    r"\.(?:env|git|ht|hg|svn|bzr|ssh|aws|azure|kube|docker|gnupg|config|netrc|npmrc|pypirc|pgpass|.*history)"
+)
+_BUNDLED: Final = re.compile(r"(?<!rc)\.(?:m?js|css|wasm)\Z")  # but not .eslintrc.js and the like
+_HTML_TYPES: Final = (b"text/html", b"application/xhtml+xml")
+# A browser lists one of these first in Accept when it loads a part of a page.
+_SUBRESOURCE_TYPES: Final = (b"image/", b"audio/", b"video/", b"font/", b"text/css")
+# Values of Sec-Fetch-Dest with which a browser may want a page. Service workers send "empty".
+_PAGE_DESTINATIONS: Final = (b"document", b"iframe", b"frame", b"embed", b"object", b"empty")
 _UTF8: Final = "; charset=utf-8"
 
 # Files under `.well-known` that have no extension but must be served as JSON. They are listed by
@@ -60,6 +71,7 @@ _MIME_TYPES: Final = {
         "application/xhtml+xml": "xhtml",
         "application/yaml": "yaml yml",
         "application/wasm": "wasm",
+        "application/x-iso9660-image": "iso",
         "application/pdf": "pdf",
         "application/rtf": "rtf",
         "application/epub+zip": "epub",
@@ -148,6 +160,12 @@ def mount_prefix(pattern: str | None) -> str:
 
 
 def resolve_file_name(target: bytes, prefix: str) -> str | None:
+    """Return the result of `decode_file_name`, or None if that names a dotfile."""
+    name = decode_file_name(target, prefix)
+    return None if name is None or is_hidden(name, ()) else name
+
+
+def decode_file_name(target: bytes, prefix: str) -> str | None:
     """
     Return the file name that a request target refers to, relative to the route's directory.
 
@@ -158,7 +176,7 @@ def resolve_file_name(target: bytes, prefix: str) -> str | None:
     Returns:
         The name. "" is the directory itself, "." is the directory requested without its trailing
             slash, and a name that ends with a slash is a subdirectory. None means that the target
-            could escape the directory or names a dotfile.
+            could escape the directory. The name may be hidden; see `is_hidden`.
     """
     try:
         path = normalise_path(target.partition(b"?")[0].decode("ascii"))
@@ -173,10 +191,41 @@ def resolve_file_name(target: bytes, prefix: str) -> str | None:
         if "%2F" in name or "%00" in name:
             return None  # A file name cannot contain a slash or NUL.
         name = percent_decode(name).decode(errors="surrogateescape")
-    for at, part in enumerate(name.split("/") if "." in name else ()):
-        if part[:1] == "." and (at or part != _WELL_KNOWN):
-            return None
     return name
+
+
+def is_hidden(name: str, allowed: Sequence[str]) -> bool:
+    """
+    Whether a segment of a file name starts with a dot, and no pattern in `allowed` permits that.
+
+    The patterns are shell globs. One without a slash matches a segment at any depth. One with a
+    slash matches the first segments of the name. A pattern permits only the dots that it spells.
+    """
+    if name == "." or not (name.startswith(".") or "/." in name):
+        return False
+    parts = name.split("/")
+    for at, part in enumerate(parts):
+        dotted = part[:1] == "." and (at > 0 or part != _WELL_KNOWN)
+        if dotted and not any(_permits_segment(pattern, parts, at) for pattern in allowed):
+            return True
+    return False
+
+
+def _permits_segment(pattern: str, parts: list[str], at: int) -> bool:
+    if "/" in pattern:
+        globs = pattern.removeprefix("/").split("/")
+        if not at < len(globs) <= len(parts) or not all(map(fnmatchcase, parts, globs)):
+            return False
+        pattern = globs[at]
+    part = parts[at]
+    return pattern == part or (
+        pattern[:1] == "." and fnmatchcase(part, pattern) and _SENSITIVE.match(part.lower()) is None
+    )
+
+
+def is_bundler_output(name: str) -> bool:
+    """Whether a hidden file looks like a part of a site, so that hiding it is probably a mistake."""
+    return _BUNDLED.search(name) is not None and not is_hidden(name, (".*",))
 
 
 def add_trailing_slash(target: bytes) -> str:
@@ -210,14 +259,35 @@ def _accepts_encoding(weights: dict[bytes, bytes], coding: str) -> bool:
     return weight is not None and _Q_ZERO.fullmatch(weight) is None
 
 
-def accepts_html(values: list[bytes]) -> bool:
+def wants_page(
+    name: str, accept: list[bytes], destination: list[bytes], overrides: Mapping[str, str]
+) -> bool:
     """
-    Whether Accept explicitly lists HTML, as page loads do but script, image or API requests do not.
+    Whether a request for a missing file should get the fallback page instead of 404.
+
+    A client that lists HTML in Accept gets the page. So does one that accepts anything (RFC 9110
+    12.5.1), unless the request is evidently for a script, an image or another kind of file.
+
+    Args:
+        name: The name or path of the missing file.
+        accept: The values of Accept.
+        destination: The values of Sec-Fetch-Dest, with which browsers state a request's purpose.
+        overrides: The route's additional MIME types, by extension.
     """
-    return any(
-        each.partition(b";")[0].strip() in (b"text/html", b"application/xhtml+xml")
-        for each in split_list_header(values)
-    )
+    if destination and destination[0] not in _PAGE_DESTINATIONS:
+        return False
+    items = [each.partition(b";") for each in split_list_header(accept) if each]
+    ranges = {kind.rstrip(b" \t"): _Q_ZERO.fullmatch(weight) is None for kind, _, weight in items}
+    listed = [ranges[kind] for kind in _HTML_TYPES if kind in ranges]
+    if listed:
+        return any(listed)
+    if b"empty" in destination or name.startswith(".") or "/." in name:
+        return False  # The request is a script's API call, or a probe for a dotfile or well-known URI.
+    if items and items[0][0].startswith(_SUBRESOURCE_TYPES):
+        return False
+    kind = mime_type(name, overrides)
+    may_be_page = kind == UNKNOWN_TYPE or kind.startswith("text/html")
+    return may_be_page and ranges.get(b"text/*", ranges.get(b"*/*", not items))
 
 
 ENCODINGS_CACHED_MAX: Final = 32  # Memoised Accept-Encoding values. Browsers use only a few.

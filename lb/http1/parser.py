@@ -255,7 +255,7 @@ def parse_response_fields(block: bytes) -> ResponseFields:
             raise BackendError("malformed header field")
         if rule is not _forward_header:
             rule(fields, value.strip(b" \t"), nominated)
-        if rule is _forward_header or rule is _parse_date or rule is _parse_grpc_status:
+        if rule is _forward_header or rule in _PARSED_AND_FORWARDED:
             forwarded.append(line)
     if fields.chunked and fields.length >= 0:
         raise BackendError("Content-Length and Transfer-Encoding must not both be present")
@@ -424,6 +424,10 @@ def _parse_grpc_status(fields: ResponseFields, value: bytes, _: set[bytes]) -> N
     fields.grpc_status = grpc_to_http_status(value)  # The line is also forwarded.
 
 
+def _parse_accel_redirect(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+    fields.accel_redirect = fields.accel_redirect or bool(value)  # The line is also forwarded.
+
+
 def _forward_header(fields: Any, value: bytes, _: set[bytes]) -> None:
     raise AssertionError("internal error: a placeholder header handler was called")
 
@@ -464,7 +468,9 @@ _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
     b"trailer": _parse_trailer,
     b"transfer-encoding": _parse_response_coding,
     b"upgrade": _parse_response_upgrade,
+    b"x-accel-redirect": _parse_accel_redirect,
 }
+_PARSED_AND_FORWARDED: Final = (_parse_date, _parse_grpc_status, _parse_accel_redirect)
 # The same for responses.
 SPECIAL_RESPONSE_HEADERS: Final = DROPPED_FROM_RESPONSE | frozenset(_RESPONSE_RULES)
 

@@ -74,7 +74,7 @@ def build_worker_config(
         via=via,
         listeners=tuple(_build_listener(name, each, certificates) for name, each in config.listener.items()),
         routes=tuple(
-            _apply_split(_build_route(name, each, path, config.node), (splits or {}).get(name), config)
+            _apply_split(_build_route(name, each, path, config), (splits or {}).get(name), config)
             for name, each in config.route.items()
             for path in each.paths()  # Workers get one Route per path, all with the same name.
         ),
@@ -173,9 +173,10 @@ def _build_listener_tls(listener: schema.Listener, certificates: Certificates) -
     )
 
 
-def _build_static_files(route: schema.Route, node: schema.Node) -> model.Files | None:
+def _build_static_files(route: schema.Route, config: schema.Config) -> model.Files | None:
     if route.files is None:
         return None
+    node = config.node
     return model.Files(
         route.files,
         (resolve_file_name(route.fallback.encode(), "") or "") if route.fallback else "",
@@ -184,11 +185,29 @@ def _build_static_files(route: schema.Route, node: schema.Node) -> model.Files |
         route.external_symlinks,
         node.public_files,
         node.served_directories.get(route.files, ""),
+        tuple(route.allow_dotfiles),
+        () if route.internal else _internal_directories(route.files, config),
     )
 
 
-def _build_route(name: str, route: schema.Route, path: str | None, node: schema.Node) -> model.Route:
-    target = route.upstream
+def _internal_directories(public: str, config: schema.Config) -> tuple[str, ...]:
+    """
+    Return the directories of internal routes, which the route for `public` must not serve.
+
+    A route that is given a directory inside an internal one publishes that part deliberately.
+    """
+    real = config.node.served_directories
+    found: set[str] = set()
+    for route in config.route.values():
+        if route.internal and route.files is not None:
+            paths = [each.rstrip("/") + "/" for each in (route.files, real.get(route.files, route.files))]
+            if not f"{real.get(public, public)}/".startswith(paths[1]):
+                found.update(paths)
+    return tuple(sorted(found))
+
+
+def _build_route(name: str, route: schema.Route, path: str | None, config: schema.Config) -> model.Route:
+    target, files = route.upstream, _build_static_files(route, config)
     result: model.Route = _to_model(
         route,
         name=name,
@@ -198,9 +217,10 @@ def _build_route(name: str, route: schema.Route, path: str | None, node: schema.
         split=tuple(target.items()) if isinstance(target, dict) else (),
         upgrade=tuple(token.lower() for token in route.upgrade),
         plugins=_build_plugin_uses(f"route.{name}", route.plugins),
-        files=_build_static_files(route, node),
+        files=None if route.internal else files,
+        internal_files=files if route.internal else None,
     )
-    return result
+    return replace(result, respond=model.Respond(404, body="404 Not Found\n")) if route.internal else result
 
 
 def _apply_split(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:

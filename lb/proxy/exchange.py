@@ -73,6 +73,7 @@ from lb.proxy.clients.null_client import NULL_CLIENT
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.static.accel import AccelFilter
 from lb.proxy.worker_state import WorkerState
 
 if TYPE_CHECKING:
@@ -585,10 +586,21 @@ class Exchange(FilterExchange):
         self.first_byte_s = now - self._attempt_started
         if self._body is not None:
             self._body.discard()
+        if head.fields.accel_redirect:
+            self._intercept_accel_redirect(head)
         if self.filters:
             self.filters[0].send_head(head, body, payload, now)
         else:
             self.send_head(head, body, payload, now)
+
+    def _intercept_accel_redirect(self, head: ResponseHead) -> None:
+        """Insert the filter that replaces this response, unless a proxy in front is to do that."""
+        redirects = self._route.accel_redirects
+        if redirects.enabled or not self.client_info.trusted:
+            # A file needs no buffering, which would only copy it to another file.
+            stages = [each for each in self.filters if not isinstance(each, BufferedResponse)]
+            at = stages.index(self.hooks) if self.hooks is not None and self.hooks in stages else len(stages)
+            self.set_filters(*stages[:at], AccelFilter(self, redirects, head), *stages[at:])
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._state = _RESPONDING

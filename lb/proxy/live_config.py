@@ -133,6 +133,7 @@ class LiveConfig:
             files = self._static_roots.handler_for(listener, route)
             cache = self.cache.lookup_for_route(route, upstream, chain) if route and upstream else None
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
+            context.accel_redirects = self._static_roots.redirects_for(listener, route)
             self._route_contexts[key] = context
         return context
 

@@ -8,6 +8,7 @@ from typing import Final
 from lb.model import UPGRADE, Route
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.plugins.chain import PluginChain
+from lb.proxy.static.accel import AccelRedirects
 from lb.telemetry.local_counters import LocalCounters, SlotCache
 from lb.telemetry.metric_names import METHODS, method_label
 from lb.telemetry.metrics import MetricsWriter
@@ -39,6 +40,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
 
     __slots__ = (
         "_byte_counters",
+        "accel_redirects",
         "access_log",
         "body_max",
         "bytes_in",
@@ -67,6 +69,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         self.files = files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
         self.has_files_or_cache = files is not None or cache is not None
         self.cache = cache  # Serves the request from the cache if it can: `CacheView.try_serve`.
+        self.accel_redirects = AccelRedirects()  # Replaced if the route sets `x_accel_redirect`.
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream

@@ -21,7 +21,7 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
         ("GET", "/s/docs", None, 404, "docs"),
         ("GET", "/s/b.css", None, 404, "b.css: no such file"),
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
-        ("GET", "/s/.env", None, 404, "not a valid file name"),
+        ("GET", "/s/.env", None, 404, "does not match allow_dotfiles"),
         ("POST", "/s/a.css", None, 405, "only for GET and HEAD"),
         ("POST", "/s/a.css", "app", None, "the route"),
     ],
@@ -47,7 +47,7 @@ def test_explain_reflects_the_contents_of_the_directory(
         "status": None,
     }
 
-    told = asyncio.run(add_file_lookup(plain, plans))
+    told = asyncio.run(add_file_lookup(plain, plans, lambda _: []))
 
     assert told["status"] == status
     assert said in told["reason"]

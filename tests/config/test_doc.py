@@ -119,7 +119,7 @@ def test_sample_comments_are_accurate(folder: ConfigDir) -> None:
     config = folder.load(text).config
     plain = folder.load(read_sample_config()).config
 
-    assert config.route.keys() == {"api", "old", "page"}
+    assert config.route.keys() == {"api", "downloads", "old", "page"}
     assert config.listener["web"].limits == plain.listener["web"].limits
     assert config.listener["web"].timeouts == plain.listener["web"].timeouts
     app, default = config.upstream["app"], plain.upstream["app"]

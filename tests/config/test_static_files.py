@@ -40,6 +40,22 @@ def test_state_and_output_files_are_private(tmp_path: Path) -> None:
         ('types = { "tar.gz" = "a/b" }', "not a valid file extension"),
         ('types = { x = "binary" }', "is not a MIME type"),
         ('cache_control = "max-age=\\u00fc"', "ASCII"),
+        ('allow_dotfiles = "*.js"', "no name that starts with a dot"),
+        ('allow_dotfiles = "**/.a"', "not supported"),
+        ('allow_dotfiles = "../.a"', "segment"),
+        ('allow_dotfiles = "/"', "segment"),
+        ('internal = true\nupstream = "app"', "upstream has no effect on an internal route"),
+        ('internal = true\nfallback = "/a.html"', "fallback has no effect on an internal route"),
+        ('internal = true\nplugins = ["request_id"]', "plugins has no effect on an internal route"),
+        ('x_accel_redirect = "site"', "no effect without upstream"),
+        ('upstream = "app"\nx_accel_redirect = "site"', "is not an internal route"),
+        ('upstream = "app"\nx_accel_redirect = "other"', "unknown route"),
+        ('[route.a]\npath = "/a"\nupstream = "app"\ninternal = true', "internal has no effect without files"),
+        ('[route.a]\npath = "/a"\nfiles = "site/"\ninternal = true', "any client could download"),
+        (
+            'internal = true\nhost = "a"\n[route.b]\nhost = "b"\nupstream = "app"\nx_accel_redirect = "site"',
+            "no host in common",
+        ),
     ],
 )
 def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, said: str) -> None:
@@ -50,3 +66,18 @@ def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, said: str) ->
 def test_missing_directory_causes_a_warning(tmp_path: Path) -> None:
     warnings = loaded(tmp_path, ROUTE.replace('"site"', '"dist"')).warnings
     assert any("route.site.files" in each and "no such file" in each for each in warnings)
+
+
+def test_hidden_chunk_causes_a_warning_until_it_is_allowed(tmp_path: Path) -> None:
+    (tmp_path / "site/assets").mkdir(parents=True)
+    for name in (".env", ".config.js", "assets/.DS_Store", "assets/.eslintrc.js", "assets/.pnpm-a.js"):
+        (tmp_path / "site" / name).touch()
+    [warning] = loaded(tmp_path, ROUTE).warnings
+    assert "assets/.pnpm-a.js" in warning
+    assert "allow_dotfiles" in warning
+    assert not loaded(tmp_path, ROUTE + 'allow_dotfiles = ".pnpm-*"').warnings
+
+
+def test_internal_route_that_nothing_names_causes_a_warning(tmp_path: Path) -> None:
+    [warning] = loaded(tmp_path, ROUTE + "internal = true").warnings
+    assert "route.site is internal and no x_accel_redirect names it" in warning

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import tempfile
 from collections.abc import Iterator
@@ -66,6 +67,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     work_dir = tmp_path_factory.mktemp("guards")
     write(work_dir / "site", GUARDED, SECRET)
     write(work_dir / "site", PUBLIC, "public")
+    (work_dir / "site/hidden.css.gz").write_bytes(gzip.compress(b"public"))  # Only its guard withholds it.
     (work_dir / "alias").symlink_to("site")
     (work_dir / "site/link.txt").symlink_to("report.html")
     (work_dir / "site/linked").symlink_to("@staff")

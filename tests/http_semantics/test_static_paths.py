@@ -11,7 +11,7 @@ import pytest
 from lb.http.cache_policy import parse_cache_request
 from lb.http.conditional import evaluate_conditions, request_conditions
 from lb.http.message import RequestFields
-from lb.http.static_paths import accepted_encodings
+from lb.http.static_paths import accepted_encodings, is_hidden, wants_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
 from lb.proxy.static.file_cache import FileCache, MissingFile
@@ -68,3 +68,52 @@ def test_event_loop_avoids_lookups_in_directories_that_may_be_uncached(tmp_path:
     assert directory.get_cached("a/b", began + 50) is missing
     assert directory.get_cached("a/b", began + 100) is missing
     assert directory.get_cached("a/b", began + 200) is None, "that is a thread's"
+
+
+@pytest.mark.parametrize(
+    ("name", "accept", "destination", "page"),
+    [
+        ("products/7", "", "", True),
+        ("products/7", "*/*", "", True),
+        ("products/7", "text/*", "", True),
+        ("products/7", "application/json, */*;q=0.1", "", True),
+        ("users/jane.doe", "*/*", "", True),
+        ("v1.2/", "*/*", "", True),
+        ("old.html", "*/*", "", True),
+        ("view/a.js", "text/html", "document", True),
+        ("products/7", "text/html", "empty", True),
+        ("products/7", "application/json", "", False),
+        ("products/7", "text/html;q=0, */*", "", False),
+        ("products/7", "*/*;q=0", "", False),
+        ("products/7", "*/*", "empty", False),
+        ("products/7", "*/*", "script", False),
+        ("avatar/7", "image/avif,*/*;q=0.8", "", False),
+        ("assets/old.JS", "*/*", "", False),
+        ("robots.txt", "", "", False),
+        ("a.usdz", "*/*", "", False),
+        (".env", "*/*", "", False),
+        (".well-known/change-password", "*/*", "", False),
+    ],
+)
+def test_fallback_is_for_pages_only(name: str, accept: str, destination: str, page: bool) -> None:
+    values = [[each.encode()] if each else [] for each in (accept, destination)]
+    assert wants_page(name, values[0], values[1], {"usdz": "model/vnd.usdz+zip"}) == page
+
+
+@pytest.mark.parametrize(
+    ("pattern", "allowed", "hidden"),
+    [
+        (".pnpm-*", [".pnpm-a.js", "a/b/.pnpm-a.js", ".pnpm-a/b.js"], [".pnpm", ".a/.pnpm-a", ".pnpm-a/.b"]),
+        ("/assets/.*", ["assets/.a.js", "assets/.a/b"], [".a.js", "b/assets/.a.js", "assets/b/.a.js"]),
+        (
+            ".vite/manifest.json",
+            [".vite/manifest.json"],
+            [".vite/other.json", ".vite", "a/.vite/manifest.json"],
+        ),
+        ("*/.a", ["b/.a"], [".b/.a", ".a"]),
+        (".*", [".a", "a/.well-known/b"], [".env", ".ENV.local", "a/.git/config", ".htpasswd", ".ssh/id"]),
+        (".env", [".env"], [".env.local"]),
+    ],
+)
+def test_dotfiles_are_allowed_by_pattern(pattern: str, allowed: list[str], hidden: list[str]) -> None:
+    assert [name for name in allowed + hidden if is_hidden(name, [pattern])] == hidden

@@ -7,6 +7,7 @@ import gzip
 import os
 import random
 import re
+import shutil
 import stat
 import tempfile
 import threading
@@ -16,11 +17,14 @@ from dataclasses import replace
 from pathlib import Path
 from time import monotonic
 
+import brotli  # type: ignore[import-untyped]
 import pytest
 
 from http2.harness import connect
 from lb.model import Files, Route
-from lb.proxy.static.file_cache import STAT_INTERVAL_S, format_mtime
+from lb.proxy.static import precompressed
+from lb.proxy.static.file_cache import HASHED_BYTES_MAX, STAT_INTERVAL_S, format_mtime
+from lb.proxy.static.io_threads import OpenFile
 from lb.support.safe_open import open_beneath
 from wire.harness import (
     DEADLINE_S,
@@ -128,7 +132,7 @@ def test_directory_redirects_to_a_trailing_slash_and_serves_its_index(folder: Pa
 def test_precompressed_files_follow_accept_encoding(folder: Path) -> None:
     zipped = gzip.compress(CSS)
     (folder / "a.css.gz").write_bytes(zipped)
-    (folder / "a.css.br").write_bytes(b"brotli")
+    (folder / "a.css.br").write_bytes(brotli.compress(CSS))
     with serving(folder) as proxy:
         for accepted, coding in (
             ("gzip, deflate, br", "br"),
@@ -140,12 +144,114 @@ def test_precompressed_files_follow_accept_encoding(folder: Path) -> None:
             assert (status, fields.get("content-encoding")) == (200, coding)
             assert fields["vary"] == "Accept-Encoding"
             assert fields["content-type"] == "text/css; charset=utf-8"
-            assert body == {"br": b"brotli", "gzip": zipped, None: CSS}[coding]
-        os.utime(folder / "a.css.br", (1e9, 1e9))  # Older than the original file.
-        until(
-            lambda: ask(proxy, "/s/a.css", Accept_Encoding="br, gzip")[1]["content-encoding"] == "gzip",
-            "the newer form",
-        )
+            assert body == {"br": brotli.compress(CSS), "gzip": zipped, None: CSS}[coding]
+
+
+@pytest.mark.parametrize("age_s", [-120, 0, 120, 86_400])
+@pytest.mark.parametrize(("coding", "suffix"), [("gzip", ".gz"), ("br", ".br")])
+def test_content_decides_whether_a_precompressed_file_is_served(
+    folder: Path, coding: str, suffix: str, age_s: int
+) -> None:
+    compress = gzip.compress if coding == "gzip" else brotli.compress
+    text = CSS * 30_000  # This is more than one piece.
+    copies = {
+        "same": compress(text),
+        "changed": compress(text[:-1] + b"x"),
+        "shorter": compress(text[:-1]),
+        "longer": compress(text + b"x"),
+        "truncated": compress(text)[:-2],
+        "damaged": b"not compressed",
+        "empty": b"",
+    }
+    for name, copy in copies.items():
+        (folder / name).write_bytes(text)
+        (folder / (name + suffix)).write_bytes(copy)
+        os.utime(folder / name, (1e9, 1e9))
+        os.utime(folder / (name + suffix), (1e9 - age_s, 1e9 - age_s))
+    with serving(folder) as proxy:
+        served = {name: ask(proxy, f"/s/{name}", Accept_Encoding=coding)[2] for name in copies}
+    assert served.pop("same") == copies["same"]
+    assert [name for name, body in served.items() if body != text] == []
+
+
+def test_editing_a_file_retires_its_precompressed_copy_until_that_is_rebuilt(folder: Path) -> None:
+    (folder / "a.css.gz").write_bytes(gzip.compress(CSS))
+    with serving(folder) as proxy:
+        [files] = proxy.server.config._static_roots._caches.values()
+
+        def get() -> bytes:
+            return ask(proxy, "/s/a.css", Accept_Encoding="gzip")[2]
+
+        until(lambda: get() != CSS and files._entries, "a cached copy")
+        entry = files._entries["a.css"]
+        (folder / "a.css").write_bytes(b"new")
+        assert not files.is_current(entry, entry.variants["gzip"], monotonic() + 1)
+        until(lambda: get() == b"new" and files._entries.get("a.css"), "the edited file in the cache")
+        zipped = gzip.compress(b"new")
+        (folder / "a.css.gz").write_bytes(zipped)
+        until(lambda: get() == zipped, "the rebuilt copy")
+
+
+def test_brotli_file_that_cannot_be_compared_must_not_look_outdated(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(precompressed, "_brotli", lambda: None)
+    for name, mtime, zipped in (("new", 1e9, CSS), ("old", 1e9 - 1, CSS), ("sibling", 1e9, b"old")):
+        for suffix, content in (("", CSS), (".br", brotli.compress(CSS)), (".gz", gzip.compress(zipped))):
+            (folder / (name + suffix)).write_bytes(content)
+        os.utime(folder / name, (1e9, 1e9))
+        os.utime(folder / f"{name}.br", (mtime, mtime))
+    with serving(folder) as proxy:
+        codings = [ask(proxy, f"/s/{name}", Accept_Encoding="br")[1] for name in ("new", "old", "sibling")]
+    assert [each.get("content-encoding") for each in codings] == ["br", None, None]
+
+
+def test_gzip_file_that_is_too_large_to_compare_must_record_the_right_size(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(precompressed, "COMPARED_BYTES_MAX", 1)
+    (folder / "a.css.gz").write_bytes(gzip.compress(CSS))
+    copy, original = (OpenFile(os.open(folder / name, os.O_RDONLY)) for name in ("a.css.gz", "a.css"))
+    assert precompressed.compare_content("gzip", copy, original, len(CSS)) is None
+    assert precompressed.compare_content("gzip", copy, original, len(CSS) + 1) is False
+
+
+def test_download_of_a_huge_file_resumes_in_a_new_worker(folder: Path) -> None:
+    with (folder / "a.iso").open("wb") as file:
+        file.truncate(200 * 1024**3)  # The file is sparse. Hashing it would take minutes.
+    with serving(folder) as proxy:
+        tag = ask(proxy, "/s/a.iso", "HEAD")[1]["etag"]
+    for condition in ("If-Range", "If-Match"):
+        with serving(folder) as proxy:
+            assert ask(proxy, "/s/a.iso", Range="bytes=5-6", **{condition: tag})[::2] == (206, b"\0\0")
+
+
+def test_etag_of_a_large_file_is_shared_by_its_copies_but_not_by_other_versions(folder: Path) -> None:
+    def write(name: str, mtime: float, changed_at: int) -> None:
+        with (folder / name).open("wb") as file:
+            file.truncate(HASHED_BYTES_MAX + 1)
+            file.seek(changed_at)
+            file.write(b"x")
+        os.utime(folder / name, (mtime, mtime))
+
+    write("a", 1e9, 100_000)
+    write("edited", 1e9 + 0.5, 100_001)
+    write("same-date", 1e9, HASHED_BYTES_MAX)
+    write("undated", 0, 100_000)
+    write("undated-edited", 0, 100_001)
+    shutil.copy2(folder / "a", folder / "copy")
+    with serving(folder) as proxy:
+        names = ("copy", "a", "edited", "same-date", "undated", "undated-edited")
+        copy, *versions = [ask(proxy, f"/s/{name}", "HEAD")[1]["etag"] for name in names]
+    assert copy == versions[0]
+    assert len(set(versions)) == len(versions)
+
+
+def test_deep_links_work_for_clients_that_accept_anything(folder: Path) -> None:
+    with serving(folder, missing="index.html") as proxy:
+        for target in ("/s/products/7", "/s/repo/a%2Fb"):
+            assert ask(proxy, target)[::2] == ask(proxy, target, Accept="*/*")[::2] == (200, b"<h1>home</h1>")
+        assert ask(proxy, "/s/products/7", Accept="*/*", Sec_Fetch_Dest="script")[0] == 404
 
 
 def test_missing_pages_fall_back_to_the_spa_index(folder: Path) -> None:

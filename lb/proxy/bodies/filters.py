@@ -1,9 +1,9 @@
 """
 The response pipeline: a chain of stages between backend and client, which is usually empty.
 
-The order is cache, plugins, response buffering. A tunnel is the only stage in its chain. Backend
-events go to the first stage. Each stage passes them to its `next_filter`, possibly modified
-or delayed, and the last passes them to the exchange, which sends them to the client.
+The order is cache, X-Accel-Redirect, plugins, response buffering. A tunnel is the only stage in its
+chain. Backend events go to the first stage. Each stage passes them to its `next_filter`, possibly
+modified or delayed, and the last passes them to the exchange, which sends them to the client.
 
 The chain is the only record of what needs to inspect a body. If it is empty, the body can be
 spliced, so a stage that is finished removes itself with `FilterExchange.remove_filter`.

@@ -20,19 +20,26 @@ from hashlib import blake2b
 from time import monotonic
 from typing import Final
 
-from lb.http.conditional import NOT_MODIFIED, OK, Selection, derive_response_head
+from lb.http.conditional import (
+    NOT_MODIFIED,
+    OK,
+    Conditions,
+    Selection,
+    derive_response_head,
+    evaluate_conditions,
+)
 from lb.http.local_reply import REASONS
 from lb.http.message import build_response_head
-from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, mime_type
+from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_bundler_output, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
+from lb.proxy.static.precompressed import compare_content
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
 log = logging.getLogger(__name__)
 
-HASHES_MAX: Final = 16  # large files queued for hashing; any more are served without an ETag
 THREADS_MAX: Final = 4  # per directory, because another directory's disk may be faster
 ENTRIES_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
 NAME_CACHED_MAX: Final = 256  # longest missing name that is cached, in characters
@@ -41,13 +48,15 @@ MEMORY_BYTES_MAX: Final = 32 * 1024**2
 OPEN_MAX: Final = 256  # open files
 
 CACHED_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
-SYNC_HASH_BYTES_MAX: Final = 8 * 1024**2  # up to this size, the first request waits for the ETag
+HASHED_BYTES_MAX: Final = 8 * 1024**2  # largest file whose ETag is a hash of all its content
+UNDATED_HASHED_BYTES_MAX: Final = 256 * 1024**2  # the same for a file with a placeholder mtime
+_SAMPLES: Final = 8  # pieces of a larger file that its ETag covers
+_SAMPLE_BYTES: Final = 16 * 1024
 HASH_READ_BYTES: Final = 1024**2  # read size for hashing
 _RECHECK_S: Final = 1.0  # recheck interval for precompressed variants and remote files
 _WARM_S: Final = 60.0  # how long a name is assumed to stay in the kernel's dentry cache
 STAT_INTERVAL_S: Final = 0.01  # minimum interval between `stat` calls; no deployment finishes sooner
 _RECENT_CHANGE_NS: Final = 100_000_000  # a change this soon after another may leave the timestamps the same
-_VARIANT_LAG_S: Final = 600.0  # a variant may be this much older, as deployments copy in any order
 _PLACEHOLDER_MTIME_MAX: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
@@ -72,6 +81,7 @@ class Representation:
         "head_304",
         "lines",
         "modified",
+        "name",
         "path",
         "real_path",
         "size",
@@ -80,7 +90,8 @@ class Representation:
         "suffix",
     )  # fmt: skip
 
-    def __init__(self, path: str, stamp: FileStamp, lines: bytes, modified: bytes) -> None:
+    def __init__(self, name: str, path: str, stamp: FileStamp, lines: bytes, modified: bytes) -> None:
+        self.name = name  # relative to the directory
         self.path = path
         self.real_path = path  # without symlinks; relative if it is inside the directory
         self.suffix = ""  # what was added to the requested name, such as ".html.gz"
@@ -104,6 +115,17 @@ class Representation:
         self.head_304 = derive_response_head(self.head, Selection(NOT_MODIFIED, 0, 0))
         self.full_selection = Selection(self.status, 0, self.size)
 
+    def select(self, method: bytes, conditions: Conditions) -> Selection:
+        """Evaluate a request's preconditions and Range header."""
+        return evaluate_conditions(
+            method,
+            conditions,
+            etag=self.etag,
+            modified=self.modified,
+            size=self.size,
+            deployed_at=self.deployed_at,
+        )
+
     @property
     def is_current(self) -> bool:
         """Whether the file on disk is unchanged."""
@@ -113,12 +135,14 @@ class Representation:
 class CachedFile:
     """A cache entry: the variants of one file by content coding, with "" for the original."""
 
-    __slots__ = ("absent", "checked_at", "original", "remote", "second_chance", "used_at", "variants")
+    __slots__ = ("checked_at", "original", "remote", "second_chance", "unused", "used_at", "variants")
 
-    def __init__(self, variants: dict[str, Representation], absent: tuple[str, ...], *, remote: bool) -> None:
+    def __init__(
+        self, variants: dict[str, Representation], unused: dict[str, FileStamp | None], *, remote: bool
+    ) -> None:
         self.variants = variants
         self.original = variants[""]
-        self.absent = absent  # paths that invalidate this entry if they appear
+        self.unused = unused  # missing or outdated files that invalidate this entry if they change
         self.remote = remote  # on a file system where `stat` may hang
         self.checked_at = self.used_at = monotonic()
         self.second_chance = False
@@ -159,23 +183,24 @@ class FileCache:
     def __init__(self, loop: asyncio.AbstractEventLoop, settings: Files, private: tuple[str, ...]) -> None:
         self.settings = settings
         self.private = private
+        self._barred = (*private, *settings.internal_directories)
         self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of the limits
         self.responses = [0] * 6  # responses by status class since the last tick
-        self._types = dict(settings.types)
+        self.types = dict(settings.types)
         self._entries: dict[str, CachedFile] = {}
         self._missing: dict[str, MissingFile] = {}
         self._memory = self._open_files = 0
         self._hashes: dict[FileStamp, bytes] = {}
+        self._comparisons: dict[tuple[FileStamp, FileStamp], bool | None] = {}  # by original and copy
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
-        self._hashing = DiskThreads(loop, "hashes", 1)
         self._devices: dict[int, bool] = {}
         self._log_throttle = LogThrottle(60.0)
+        self._next_dotfile_check = 0.0
         self._closed_at = 0.0
 
     def close(self) -> None:
         """Stop the disk threads."""
         self.disk.close()
-        self._hashing.close()
 
     # Cache lookups.
 
@@ -188,7 +213,9 @@ class FileCache:
         entry.used_at = now
         if since < _RECHECK_S:
             return entry
-        if entry.remote or idle > _WARM_S or any(map(file_stamp, entry.absent)):
+        if entry.remote or idle > _WARM_S:
+            return None
+        if any(file_stamp(path) != stamp for path, stamp in entry.unused.items()):
             return None
         if not all(variant.is_current for variant in entry.variants.values()):
             return None
@@ -199,7 +226,7 @@ class FileCache:
         """Whether a cached variant is still valid. `now` is monotonic time."""
         if entry.remote or now - variant.checked_at < STAT_INTERVAL_S:
             return True
-        current = variant.is_current
+        current = variant.is_current and (variant is entry.original or entry.original.is_current)
         if current:
             variant.checked_at = now
         return current
@@ -244,9 +271,6 @@ class FileCache:
         def on_result(result: LookupResult | OSError) -> None:
             if isinstance(result, CachedFile):
                 self._insert(name, result)
-                for variant in result.variants.values():
-                    if variant.file is not None and not variant.etag:
-                        self._schedule_etag(variant, variant.file)
             elif isinstance(result, MissingFile) and result.stamp and len(result.name) <= NAME_CACHED_MAX:
                 if len(self._missing) >= ENTRIES_MAX:
                     self._missing.clear()
@@ -258,15 +282,23 @@ class FileCache:
         self.disk.submit(lambda: self._look_up_blocking(name), on_result)
         return True
 
-    def _schedule_etag(self, variant: Representation, file: OpenFile) -> None:
-        """Compute a large file's ETag in the background. It is served without one until then."""
+    def report_hidden(self, name: str) -> None:
+        """Log a hint, at most once a minute, if a requested dotfile exists and looks like an asset."""
+        now = monotonic()
+        if now < self._next_dotfile_check or self.disk.pending >= THREADS_MAX or not is_bundler_output(name):
+            return
+        self._next_dotfile_check = now + _RECHECK_S
 
-        def on_etag(etag: bytes | OSError) -> None:
-            if not isinstance(etag, OSError):
-                variant.set_etag(etag)
+        def on_done(exists: bool | OSError) -> None:
+            if exists is True:
+                self._next_dotfile_check = now + 60
+                log.warning(
+                    "files: %r in %s is not served, because a name in its path starts with a dot; if the"
+                    " site needs it, add a pattern for it to the route's allow_dotfiles",
+                    *(name, self.settings.folder),
+                )
 
-        if self._hashing.pending < HASHES_MAX:
-            self._hashing.submit(lambda: self._compute_etag(file, variant.stamp), on_etag)
+        self.disk.submit(lambda: os.path.isfile(self._full_path(name)), on_done)
 
     def _log_error(self, name: str, error: OSError) -> None:
         """Log a file error, at most once a minute."""
@@ -275,7 +307,7 @@ class FileCache:
 
     def _insert(self, name: str, entry: CachedFile) -> None:
         self._evict(name)
-        if any(variant.stamp[4] + _RECENT_CHANGE_NS > time.time_ns() for variant in entry.variants.values()):
+        if any(_is_recent(variant.stamp) for variant in entry.variants.values()):
             return
         self._entries[name] = entry
         self._memory += entry.size
@@ -317,47 +349,71 @@ class FileCache:
             return NeedsTrailingSlash()
         if (entry := self._try_load(name + HTML_SUFFIX)) is not None:
             first = (self._full_path(name), self._full_path(f"{name}/{INDEX}"))
-            entry.absent += tuple(path for path in first if file_stamp(path) is None)
+            entry.unused.update({path: None for path in first if file_stamp(path) is None})
             return entry
         return self._first_missing(name)
 
     def _try_load(self, name: str) -> CachedFile | None:
         try:
-            return self._load_variants(name, self._open_variant(name, "", ""))
+            return self._load_variants(name)
         except OSError as error:
             if error.errno in _NO_FILE:
                 return None
             raise
 
-    def _load_variants(self, full: str, first: Representation) -> CachedFile:
-        """Return a cache entry for a file and its precompressed variants."""
-        variants, absent = {"": first}, []
-        for coding, suffix in CODINGS:
+    def _load_variants(self, name: str) -> CachedFile:
+        """Return a cache entry for a file and those precompressed variants that are up to date."""
+        file = self._open(name)
+        first = self._load_variant(file, name, "", "")
+        variants = {"": first}
+        unused: dict[str, FileStamp | None] = {}
+        outdated = False
+        for coding, suffix in reversed(CODINGS):  # gzip is first, because Brotli may be undecidable.
+            path = self._full_path(name + suffix)
             try:
-                variant = self._open_variant(full, coding, suffix)
+                copy = self._open(name + suffix)
+                variant = self._load_variant(copy, name, coding, suffix)
+                same = self._compare(coding, copy, variant.stamp, file, first.stamp)
             except OSError:
-                absent.append(self._full_path(full + suffix))
+                unused[path] = file_stamp(path)
                 continue
-            if variant.stamp[3] >= first.stamp[3] - _VARIANT_LAG_S * 1e9:
+            if same or (same is None and not outdated and variant.stamp[3] >= first.stamp[3]):
                 variants[coding] = variant
+            else:
+                unused[path], outdated = variant.stamp, True
         if len(variants) > 1:
             for variant in variants.values():
                 variant.lines += b"\r\nVary: Accept-Encoding"
                 variant.set_etag(variant.etag)
-        return CachedFile(variants, tuple(absent), remote=self._is_remote(first.stamp[0]))
+        return CachedFile(variants, unused, remote=self._is_remote(first.stamp[0]))
 
     def _full_path(self, name: str) -> str:
         return os.path.join(self.settings.folder, name)
 
-    def _open_variant(self, name: str, coding: str, suffix: str) -> Representation:
-        settings = self.settings
-        fd = open_beneath(
-            settings.folder, name + suffix, links=settings.links, public=settings.public, private=self.private
+    def _compare(
+        self, coding: str, copy: OpenFile, copy_stamp: FileStamp, file: OpenFile, stamp: FileStamp
+    ) -> bool | None:
+        """Return `compare_content` for these files, remembered while both are unchanged."""
+        same = self._comparisons.get((stamp, copy_stamp))
+        if same is None:
+            same = compare_content(coding, copy, file, stamp[2])
+            if len(self._comparisons) >= ENTRIES_MAX:
+                self._comparisons.clear()
+            if not (_is_recent(stamp) or _is_recent(copy_stamp)):
+                self._comparisons[stamp, copy_stamp] = same
+        return same
+
+    def _open(self, name: str) -> OpenFile:
+        files = self.settings
+        return OpenFile(
+            open_beneath(files.folder, name, links=files.links, public=files.public, private=self._barred)
         )
-        file = OpenFile(fd)
+
+    def _load_variant(self, file: OpenFile, name: str, coding: str, suffix: str) -> Representation:
+        settings, fd = self.settings, file.fd
         found = os.fstat(fd)
         stamp = stamp_from_stat(found)
-        lines = f"\r\nContent-Type: {mime_type(name, self._types)}"
+        lines = f"\r\nContent-Type: {mime_type(name, self.types)}"
         if coding:
             lines += f"\r\nContent-Encoding: {coding}"
         modified = format_mtime(found.st_mtime)
@@ -369,7 +425,7 @@ class FileCache:
         elif settings.cache_control:
             lines += f"\r\nCache-Control: {settings.cache_control}"
         variant = Representation(
-            self._full_path(name + suffix), stamp, lines.encode("latin-1"), modified.encode()
+            name + suffix, self._full_path(name + suffix), stamp, lines.encode("latin-1"), modified.encode()
         )
         variant.real_path = relative_fd_path(settings.folder, fd)
         if name == settings.missing and name.endswith(NOT_FOUND):
@@ -381,8 +437,8 @@ class FileCache:
             variant.set_etag(_format_etag(blake2b(variant.body, digest_size=_TAG_BYTES).hexdigest()))
             return variant
         variant.file = file
-        if stamp in self._hashes or stamp[2] <= SYNC_HASH_BYTES_MAX:
-            variant.set_etag(self._compute_etag(file, stamp))
+        hashed = stamp[2] <= (HASHED_BYTES_MAX if modified else UNDATED_HASHED_BYTES_MAX)
+        variant.set_etag(self._compute_etag(file, stamp) if hashed else _sampled_etag(file, stamp))
         return variant
 
     def _is_mutable_page(self, name: str) -> bool:
@@ -403,7 +459,8 @@ class FileCache:
         etag = _format_etag(digest.hexdigest())
         if len(self._hashes) >= ENTRIES_MAX:
             self._hashes.clear()
-        self._hashes[stamp] = etag
+        if not _is_recent(stamp):
+            self._hashes[stamp] = etag
         return etag
 
     def _first_missing(self, name: str) -> MissingFile:
@@ -418,7 +475,7 @@ class FileCache:
                 break
             part = "/".join(parts[: at + 1])
             if not os.path.lexists(self._full_path(part)):
-                recent = stamp[4] + _RECENT_CHANGE_NS > time.time_ns() or self._is_remote(stamp[0])
+                recent = _is_recent(stamp) or self._is_remote(stamp[0])
                 # If NAME.html exists, only the paths below NAME are missing, so do not cache.
                 unsure = recent or os.path.lexists(self._full_path(part + HTML_SUFFIX))
                 return MissingFile(part, parent, None if unsure else stamp)
@@ -429,6 +486,25 @@ class FileCache:
         if device not in self._devices:
             self._devices[device] = _is_remote_mount(device)
         return self._devices[device]
+
+
+def _is_recent(stamp: FileStamp) -> bool:
+    """Whether a file changed so recently that another change could leave its stamp the same."""
+    return stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
+
+
+def _sampled_etag(file: OpenFile, stamp: FileStamp) -> bytes:
+    """
+    Return an ETag for a large file from its size, its mtime and a few pieces of its content.
+
+    It does not depend on the process, the machine or the inode, so a download can resume anywhere.
+    The pieces tell apart most releases in which all files have the same mtime.
+    """
+    size = stamp[2]
+    digest = blake2b(b"%d %d" % (size, stamp[3]), digest_size=_TAG_BYTES)
+    for index in range(_SAMPLES):
+        digest.update(file.read(_SAMPLE_BYTES, (size - _SAMPLE_BYTES) * index // (_SAMPLES - 1)))
+    return _format_etag(digest.hexdigest())
 
 
 def _is_remote_mount(device: int) -> bool:

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.file_guards import GuardTable
+from lb.http.static_mounts import Mount
 from lb.model import Files, Listener, Route, WorkerConfig
 from lb.proxy.route_context import StaticHook
+from lb.proxy.static.accel import AccelRedirects, InternalRoute
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
 from lb.proxy.static.handler import StaticHandler
 from lb.telemetry.metrics import MetricsWriter
@@ -25,6 +27,7 @@ class StaticRoots:
         self._caches: dict[Files, FileCache] = {}
         self._guards: GuardTable | None = None
         self._private: tuple[str, ...] = ()
+        self._internal: list[Route] = []
 
     def apply_config(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
         """Apply a new config. `listeners` includes those that are being removed."""
@@ -33,7 +36,9 @@ class StaticRoots:
         current = set(config.private)
         former = [each for each in self._private if each not in current][:FORMER_PRIVATE_MAX]
         private = self._private = (*config.private, *former)
-        for files in dict.fromkeys(route.files for route in config.routes if route.files):
+        self._internal = sorted([each for each in config.routes if each.internal_files], key=_precedence)
+        settings = [route.files or route.internal_files for route in config.routes]
+        for files in dict.fromkeys(each for each in settings if each):
             cache = previous.pop(files, None)
             if cache is not None and cache.private != private:
                 cache.close()
@@ -51,7 +56,22 @@ class StaticRoots:
         if route is None or route.files is None or self._guards is None:
             return None
         guards = self._guards.for_route(listener, route)
-        return StaticHandler(self._caches[route.files], route, guards).try_serve
+        mount = Mount(route.path, route.files, self._guards.plugins_of(listener, route))
+        return StaticHandler(self._caches[route.files], mount, guards).try_serve
+
+    def redirects_for(self, listener: str, route: Route | None) -> AccelRedirects:
+        """Return the internal routes that a route's backends may name in X-Accel-Redirect."""
+        guards = self._guards
+        if route is None or not route.x_accel_redirect or guards is None:
+            return AccelRedirects()
+        allowed = [
+            InternalRoute(each, self._caches[files], guards.for_internal_route(listener, each, route))
+            for each in self._internal
+            if (files := each.internal_files) is not None
+            and each.name in route.x_accel_redirect
+            and listener in (each.listeners or (listener,))
+        ]
+        return AccelRedirects(allowed, enabled=True)
 
     @property
     def directories(self) -> set[str]:
@@ -73,3 +93,9 @@ class StaticRoots:
         """Stop all disk threads."""
         for cache in self._caches.values():
             cache.close()
+
+
+def _precedence(route: Route) -> tuple[int, int, bool]:
+    """Return a sort key that puts exact paths first, then longer prefixes, then the rest."""
+    path = route.path or "/"
+    return 3 if path == "/" else "=/~".index(path[0]), -len(path), not route.hosts

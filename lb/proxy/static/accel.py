@@ -1,0 +1,179 @@
+"""
+Replaces a backend's response that has X-Accel-Redirect with a file from an internal route.
+
+The replacement happens after the cache and before the plugins. The cache therefore sees only the
+backend's response, which it never stores, and the plugins see only the file.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from time import monotonic
+from typing import Final
+
+from lb.http.accel_redirect import merge_response_heads, redirect_path
+from lb.http.conditional import OK, Selection, request_conditions
+from lb.http.file_guards import FileGuards, FileRequest
+from lb.http.local_reply import Reply
+from lb.http.message import ResponseHead
+from lb.http.routing import host_matches, normalise_host, path_matches
+from lb.http.static_mounts import Mount
+from lb.http.static_paths import HTML_SUFFIX
+from lb.http.value_patterns import RequestValues
+from lb.http1.framing import BodyReader, BytesLike
+from lb.model import Route
+from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
+from lb.proxy.static.file_cache import CachedFile, FileCache, LookupResult, Representation
+from lb.proxy.static.responses import BUSY, NOT_FOUND, choose_variant, error_reply, send_selection
+from lb.support.log_throttle import LogThrottle
+
+log = logging.getLogger(__name__)
+
+WARN_INTERVAL_S: Final = 60.0  # per route, status and worker
+
+
+class InternalRoute:
+    """One path of an internal route, as one proxying route may use it."""
+
+    __slots__ = ("cache", "guards", "mount", "route")
+
+    def __init__(self, route: Route, cache: FileCache, guards: FileGuards) -> None:
+        self.route = route
+        self.cache = cache
+        self.guards = guards
+        self.mount = Mount(route.path, cache.settings)
+
+    def matches(self, host: str, path: str) -> bool:
+        """Whether the route serves the normalised `path` for a request to `host`."""
+        hosts = self.route.hosts
+        return path_matches(self.route.path, path) and (
+            not hosts or any(host_matches(each, host) for each in hosts)
+        )
+
+
+class AccelRedirects:
+    """The internal routes to which a route's backends may redirect, most specific first."""
+
+    __slots__ = ("_log_throttle", "enabled", "routes")
+
+    def __init__(self, routes: Sequence[InternalRoute] = (), *, enabled: bool = False) -> None:
+        self.routes = routes
+        self.enabled = enabled  # whether the route sets `x_accel_redirect`
+        self._log_throttle = LogThrottle(WARN_INTERVAL_S)
+
+    def warn(self, exchange: FilterExchange, problem: str, status: int) -> None:
+        """Log why a redirect failed, at most once per `WARN_INTERVAL_S`."""
+        if self._log_throttle.allow(monotonic(), status):
+            route = exchange.route_name
+            where = f"route {route}" if route else f"listener {exchange.listener_name}"
+            message = "%s: returning %d for X-Accel-Redirect from backend %s: %s"
+            log.warning(message, where, status, exchange.backend_key, problem)
+
+
+class AccelFilter(ResponseFilter):
+    """Discards one response with X-Accel-Redirect, and sends the file or an error instead."""
+
+    __slots__ = ("_backend_head", "_exchange", "_redirects")
+
+    def __init__(self, exchange: FilterExchange, redirects: AccelRedirects, head: ResponseHead) -> None:
+        self._exchange = exchange
+        self._redirects = redirects
+        self._backend_head = head
+
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
+        exchange = self._exchange
+        if not head.fields.accel_redirect:  # The cache has replaced the response with a stale one.
+            exchange.remove_filter(self)
+            self.next_filter.send_head(head, body, payload, now)
+            return
+        self._backend_head = head
+        if body is not None and head.fields.length and not body.would_complete(b""):
+            # Do not wait for the body: some applications announce the file's length and send nothing.
+            exchange.discard_response(now)
+            self.send_end(now)
+
+    def send_data(self, payload: BytesLike) -> None:
+        """Discard the backend's body."""
+
+    def send_end(self, now: float) -> None:
+        exchange = self._exchange
+        exchange.remove_filter(self)
+        if not self._redirects.enabled:
+            self._refuse(
+                "x_accel_redirect is not set; add a route with files and internal = true, and name it"
+                " in x_accel_redirect on the route to this backend"
+            )
+            return
+        path = redirect_path(self._backend_head.fields.forwarded)
+        if path is None:
+            self._refuse('the value must be one absolute path without ".."')
+            return
+        host = normalise_host(exchange.head.fields.host)
+        for route in self._redirects.routes:
+            if route.matches(host, path):
+                self._serve(route, path, now)
+                return
+        self._refuse(f"no route in x_accel_redirect matches {path}")
+
+    def _refuse(self, problem: str) -> None:
+        self._redirects.warn(self._exchange, problem, 502)
+        detail = "the backend sent an X-Accel-Redirect header that the route does not allow"
+        self._exchange.respond(Reply(502, "backend_bad_response", detail))
+
+    def _serve(self, route: InternalRoute, path: str, now: float) -> None:
+        cache, target = route.cache, path.encode()
+        name = route.mount.file_name(target, target)
+        if name is None or route.mount.hides(name):
+            self._send_not_found(route, path, "is not a valid file name, or needs allow_dotfiles")
+            return
+
+        def on_done(result: LookupResult | OSError) -> None:
+            if self._exchange.awaiting_response:
+                self._send_result(route, path, result)
+
+        found = cache.get_cached(name, now)
+        if isinstance(found, CachedFile) and cache.is_current(found, self._variant_of(found), now):
+            on_done(found)
+        elif not cache.look_up(name, on_done):
+            self._send_reply(route, BUSY)
+
+    def _send_result(self, route: InternalRoute, path: str, result: LookupResult | OSError) -> None:
+        if isinstance(result, OSError):
+            self._send_reply(route, error_reply(result))
+        # The backend has authorised one name, so NAME.html is no substitute for it.
+        elif not isinstance(result, CachedFile) or result.original.suffix == HTML_SUFFIX:
+            self._send_not_found(route, path, "does not exist, or is one of Accord's own files")
+        elif (guard := self._find_guard(route, path, result.original)) is not None:
+            self._send_not_found(route, path, f"is protected by route {guard.name}")
+        else:
+            variant = self._variant_of(result)
+            if variant is not result.original and self._find_guard(route, path, variant) is not None:
+                variant = result.original
+            self._send_file(route.cache, variant)
+
+    def _variant_of(self, entry: CachedFile) -> Representation:
+        return choose_variant(entry, self._exchange.head.fields.block)
+
+    def _find_guard(self, route: InternalRoute, path: str, variant: Representation) -> Route | None:
+        head = self._exchange.head
+        values = RequestValues(head.fields.block, head.target)
+        request = FileRequest(normalise_host(head.fields.host), path, "GET", values.get)
+        return route.guards.find_guard(request, variant.name, variant.real_path, variant.suffix)
+
+    def _send_file(self, cache: FileCache, variant: Representation) -> None:
+        exchange = self._exchange
+        head = merge_response_heads(self._backend_head, variant.head)
+        selection = Selection(head.status, 0, variant.size)
+        # The preconditions of other methods were about the backend's resource, not about the file.
+        if head.status == OK and exchange.method in (b"GET", b"HEAD"):
+            selection = variant.select(exchange.method, request_conditions(exchange.head.fields))
+        send_selection(exchange, cache, variant, head, selection, monotonic())
+
+    def _send_not_found(self, route: InternalRoute, path: str, reason: str) -> None:
+        self._redirects.warn(self._exchange, f"{path} {reason}", 404)
+        self._send_reply(route, NOT_FOUND)
+
+    def _send_reply(self, route: InternalRoute, reply: Reply) -> None:
+        route.cache.responses[reply.status // 100] += 1
+        self._exchange.respond(reply)
