@@ -268,6 +268,14 @@ def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain
 
 def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
     """Fault 19, with 2,000 clients: backpressure keeps unread data out of memory."""
+    in_namespace(lambda: with_slow_downloads(tmp_path, daemon))
+
+
+def with_slow_downloads(tmp_path: Path, daemon: Make) -> None:
+    # With default socket buffers, these connections exceed the machine-wide limit `tcp_mem` (over
+    # 2 GiB). The kernel then drops packets, including those of the tests that run in parallel.
+    for name in ("tcp_rmem", "tcp_wmem"):
+        (SETTINGS / "ipv4" / name).write_text("4096 16384 65536")
     server = nginx(tmp_path / "nginx", "a")
     config = tmp_path / "nginx/nginx.conf"
     config.write_text(config.read_text().replace("worker_connections 2048", "worker_connections 8192"))
