@@ -36,6 +36,7 @@ class Watched:
     name: str
     start: int  # The first revision that it asked for.
     told: list[Told] = field(default_factory=list)
+    skipped: range = range(0)  # Revisions that no instance retained after all of them restarted.
 
 
 def find_violations(
@@ -54,7 +55,9 @@ def find_violations(
     effects = [(r, calls[told[r].call]) for r in sorted(told) if told[r].call in calls]
     wrong += _check_keys(told.values(), calls)
     wrong += _check_writes(history)
-    for upstream, part in _by_upstream(history).items():
+    # Replaying needs every revision. The linearizability check below does not.
+    complete = all(revision in told for each in watched for revision in each.skipped)
+    for upstream, part in _by_upstream(history).items() if complete else ():
         mine = [(r, call) for r, call in effects if upstream_of(call.key) == upstream]
         wrong += _check_upstream(part, mine)
     for key, some in history.by_key().items():
@@ -85,6 +88,8 @@ def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
     """Check that a watcher saw every revision exactly once and in order, up to the newest."""
     due = watched.start
     for told in watched.told:
+        if due in watched.skipped:
+            due = watched.skipped.stop
         if told.revision != due:
             yield f"{watched.name} received revision {told.revision} instead of {due}"
         due = told.revision + 1

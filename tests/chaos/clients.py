@@ -232,15 +232,17 @@ class Watcher(threading.Thread):
         self.watched = Watched(f"watcher {number}", start)
         self.resumed: Counter[str] = Counter()
         self.surprises: list[str] = []
+        self.may_skip = False  # Set after all instances have restarted and lost their events.
+        self._oldest: dict[str, int] = {}  # The oldest retained revision of each instance.
         self._desks = desks
         self._rng = random.Random(number)
         self._over = threading.Event()
 
     @property
     def newest(self) -> int:
-        """Return the last revision received."""
+        """Return the last revision that was received or skipped."""
         told = self.watched.told
-        return told[-1].revision if told else self.watched.start - 1
+        return max(told[-1].revision if told else self.watched.start - 1, self.watched.skipped.stop - 1)
 
     def finish(self) -> None:
         """Stop watching."""
@@ -269,6 +271,7 @@ class Watcher(threading.Thread):
                 self.resumed["refused"] += 1
             elif answer.status == 410:  # The instance restarted and has no earlier events.
                 self.resumed["compacted"] += 1
+                self._skip_if_lost(name, json.loads(text)["oldest"])
             else:
                 self.surprises.append(f"{name} from {self.newest}: {answer.status} {text}")
             return
@@ -278,6 +281,14 @@ class Watcher(threading.Thread):
                 self.resumed["ended"] += 1
                 return
             self.hear(frame)
+
+    def _skip_if_lost(self, name: str, oldest: int) -> None:
+        """If no instance retains the next revision, resume at the oldest one, as the API advises."""
+        if not self.may_skip or self.watched.skipped:
+            return
+        self._oldest[name] = oldest
+        if len(self._oldest) == len(self._desks):
+            self.watched.skipped = range(self.newest + 1, min(self._oldest.values()))
 
     def hear(self, frame: dict[str, str]) -> None:
         """Record an event."""

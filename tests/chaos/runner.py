@@ -89,6 +89,11 @@ class Crowd:
         for thread in (*self._watchers, *self._clients):
             thread.start()
 
+    def allow_event_gap(self) -> None:
+        """Let watchers that lagged when all instances stopped skip the events that were only in memory."""
+        for watcher in self._watchers:
+            watcher.may_skip = True
+
     def stop(self) -> None:
         """Stop all clients and watchers without waiting for outstanding calls to succeed."""
         self.notes.calm.clear()

@@ -97,6 +97,8 @@ def use_and_cut(rack: Rack) -> list[str]:
     try:
         until(lambda: crowd.notes.completed >= LIARS_CALLS, "clients at work")
         rack.cut()
+        if not rack.lies:
+            crowd.allow_event_gap()
         rack.group.start()
         more = crowd.notes.completed + LIARS_CALLS // 4
         until(

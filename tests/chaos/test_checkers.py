@@ -170,3 +170,12 @@ def test_server_sent_events_are_parsed_as_in_browsers() -> None:
     frame = read_frame(lambda: next(lines))
     assert frame == {"id": "7", "data": "one\ntwo"}
     assert read_frame(lambda: next(lines)) is None
+
+
+def test_watcher_may_miss_only_the_revisions_that_it_had_to_skip(group: Group) -> None:
+    [watched] = group.watched(1)
+    del watched.told[5:7]
+    watched.skipped = range(FIRST + 5, FIRST + 7)
+    assert find_violations(group.history, [watched], group.revision) == []
+    del watched.told[5]
+    assert f"instead of {FIRST + 7}" in "\n".join(find_violations(group.history, [watched], group.revision))
