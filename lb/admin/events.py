@@ -42,6 +42,7 @@ from lb.registry import (
     PurgeCache,
     Registry,
     SetSplit,
+    SetSplits,
     affected_rollout,
     to_full_dict,
 )
@@ -432,6 +433,8 @@ def event_dict(applied: AppliedEntry) -> api.Event:
         data["locks"] = [_lock_dict(name, lock) for name, lock in applied.reply.locks.items()]
     if isinstance(command, SetSplit):
         data |= {"route": command.route, "shares": dict(command.shares)}
+    if isinstance(command, SetSplits):
+        data["splits"] = {route: dict(shares) for route, shares in command.splits}
     if isinstance(command, BlockClient):
         until = command.at + command.lasts if command.lasts else None
         data |= {"client": command.client, "until": until}

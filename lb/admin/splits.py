@@ -11,7 +11,7 @@ from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
 from lb.config.value_types import Percentage
-from lb.registry import SetSplit, to_full_dict
+from lb.registry import SetSplit, SetSplits, Shares, to_full_dict
 
 
 class SplitHandlers:
@@ -28,45 +28,70 @@ class SplitHandlers:
         rows = [each for name in names if (each := self._split_dict(name))["shares"]]
         return respond({"revision": self._instance.store.registry.revision, "splits": rows})
 
+    @Operation("PATCH", "/v1/splits", Permission.WRITE, body="SplitsPatch", params="note wait if_match key")
+    async def patch(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Change the traffic splits of several routes atomically."""
+        body = await read_json_body(request)
+        wanted = body.get("splits")
+        if not isinstance(wanted, dict) or not wanted or len(body) > 1:
+            raise ApiProblem(
+                "bad-request",
+                'the body must have only the field "splits", which maps route names to percentages or null',
+                'for example {"splits": {"shop": {"green": "100%"}, "api": null}}',
+            )
+        splits = tuple(
+            (self._require_resettable(route), ())
+            if shares is None
+            else (self._require_route(route), self._parse_shares(route, shares))
+            for route, shares in wanted.items()
+        )
+        return await self._writes.write(
+            request, SetSplits(splits=splits, **self._writes.command_fields(request))
+        )
+
     @Operation("PUT", "/v1/splits/{name}", Permission.WRITE, body="Shares", params="note wait if_match key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Split a route's traffic between upstreams."""
-        route = self._require_route(request)
-        shares = (await read_json_body(request)).get("shares")
-        if not isinstance(shares, dict) or not shares:
-            raise ApiProblem(
-                "bad-request",
-                '"shares" must map upstream names to percentages',
-                'for example {"api": "99%", "canary": "1%"}',
-            )
-        for name in shares:
-            if name not in self._instance.config.upstream:
-                known = ", ".join(self._instance.config.upstream)
-                raise ApiProblem(
-                    "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
-                )
-        # Keep the config file's order, so that an upstream keeps its clients as its share grows.
-        order = [name for name in self._instance.config.route[route].upstream_names() if name in shares]
-        order += [name for name in shares if name not in order]
-        return await self._propose_split(
-            request, route, tuple((name, parse_value(Percentage(), shares[name])) for name in order)
-        )
+        route = self._require_route(request.match_info["name"])
+        shares = self._parse_shares(route, (await read_json_body(request)).get("shares"))
+        return await self._propose_split(request, route, shares)
 
     @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait if_match key")
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
-        name = request.match_info["name"]
-        gone = name in self._instance.store.registry.splits
-        return await self._propose_split(request, name if gone else self._require_route(request), ())
+        return await self._propose_split(request, self._require_resettable(request.match_info["name"]), ())
 
     async def _propose_split(
-        self, request: web.Request, route: str, shares: tuple[tuple[str, float], ...]
+        self, request: web.Request, route: str, shares: Shares
     ) -> JsonResponse[api.WriteResult]:
         command = SetSplit(route=route, shares=shares, **self._writes.command_fields(request))
         return await self._writes.write(request, command)
 
-    def _require_route(self, request: web.Request) -> str:
-        name = request.match_info["name"]
+    def _parse_shares(self, route: str, shares: object) -> Shares:
+        """Parse the percentages for a route of the config. Raises ApiProblem if they are invalid."""
+        config = self._instance.config
+        if not isinstance(shares, dict) or not shares:
+            raise ApiProblem(
+                "bad-request",
+                f"the shares of route {route} must map upstream names to percentages",
+                'for example {"api": "99%", "canary": "1%"}',
+            )
+        for name in shares:
+            if name not in config.upstream:
+                known = ", ".join(config.upstream)
+                raise ApiProblem(
+                    "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
+                )
+        # Keep the config file's order, so that an upstream keeps its clients as its share grows.
+        order = [name for name in config.route[route].upstream_names() if name in shares]
+        order += [name for name in shares if name not in order]
+        return tuple((name, parse_value(Percentage(), shares[name])) for name in order)
+
+    def _require_resettable(self, name: str) -> str:
+        """Like `_require_route`, but a split can also be reset after its route was removed."""
+        return name if name in self._instance.store.registry.splits else self._require_route(name)
+
+    def _require_route(self, name: str) -> str:
         route = self._instance.config.route.get(name)
         if route is None:
             raise ApiProblem("not-found", f"the config has no route {name[:80]}")

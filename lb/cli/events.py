@@ -224,11 +224,16 @@ def _format_lock(data: dict[str, Any]) -> str:
     return f"lock {data['name']} is held by {data['owner']}"
 
 
+def _format_split(route: str, shares: dict[str, float]) -> str:
+    parts = ", ".join(f"{share * 100:g}% to {name}" for name, share in shares.items())
+    return f"route {route} is split {parts or 'as in the config file'}"
+
+
 def _format_other_event(data: dict[str, Any]) -> str:
     """Describe an event that changed no backend or lock, such as a split, block or purge."""
-    if "shares" in data:
-        shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in data["shares"].items())
-        return f"route {data['route']} is split {shares or 'as in the config file'}"
+    if "shares" in data or "splits" in data:
+        splits = data.get("splits") or {data["route"]: data["shares"]}
+        return "; ".join(_format_split(route, shares) for route, shares in splits.items())
     if "client" in data:
         until = data["until"] and f"blocked until {format_utc(data['until'])}"
         return f"client {data['client']} is {until or 'unblocked'}"

@@ -34,43 +34,77 @@ write_options = combine_options(admin_options, output_option, wait_option, note_
 @split.command("set")
 @write_options
 @click.argument("route", shell_complete=route_names)
-@click.argument("shares", metavar="UPSTREAM=SHARE...", nargs=-1, required=True)
+@click.argument("shares", metavar="UPSTREAM=SHARE... [ROUTE UPSTREAM=SHARE...]...", nargs=-1, required=True)
 def set_(route: str, shares: tuple[str, ...]) -> None:
     """Set the percentage of a route's traffic that each upstream receives.
 
     The split overrides the config file until you run `lb split reset`. When the percentages change,
     only the clients in the reassigned portion move to another upstream.
 
+    If you list several routes, they are switched atomically: either all of them change at the same
+    moment, or none does. Consecutive routes get the same percentages.
+
     \b
     Examples:
       lb split set shop api=99% canary=1%
+      lb split set shop green=100% api api-green=100%
+      lb split set shop blog green=100%
     """
-    percentages = {}
-    for text in shares:
-        name, equals, share = text.partition("=")
-        if not equals or not name or name in percentages:
-            raise UsageError(
-                f'"{text}" is not a valid share of the traffic',
-                "list each upstream once with its percentage, such as api=99%",
-            )
-        percentages[name] = share
-    response = send_write("PUT", api_path("v1", "splits", route), {"shares": percentages})
-    print_write_result(response, f"{route} is now split: {' '.join(shares)}")
+    splits = _parse_splits((route, *shares))
+    if len(splits) == 1:  # Members that run an older version also accept this request.
+        response = send_write("PUT", api_path("v1", "splits", route), {"shares": splits[route]})
+    else:
+        response = send_write("PATCH", "/v1/splits", {"splits": splits})
+    parts = [f"{name} is now split: {' '.join(map('='.join, each.items()))}" for name, each in splits.items()]
+    print_write_result(response, "; ".join(parts))
+
+
+def _parse_splits(words: tuple[str, ...]) -> dict[str, dict[str, str]]:
+    """Parse groups of routes, each followed by UPSTREAM=SHARE arguments, into percentages by route."""
+    splits: dict[str, dict[str, str]] = {}
+    shares: dict[str, str] = {}
+    for word in words:
+        name, equals, share = word.partition("=")
+        if not equals:
+            if word in splits:
+                raise UsageError(f'route "{word}" is listed twice', "list each route once")
+            shares = splits[word] = {} if shares else shares
+        elif splits and name and name not in shares:
+            shares[name] = share
+        else:
+            raise _invalid_share(word)
+    if not shares:
+        raise _invalid_share(words[-1])
+    return splits
+
+
+def _invalid_share(word: str) -> UsageError:
+    return UsageError(
+        f'"{word}" is not a valid share of the traffic',
+        "after the route, list each upstream once with its percentage, such as api=99%",
+    )
 
 
 @split.command()
 @write_options
-@click.argument("route", shell_complete=route_names)
-def reset(route: str) -> None:
+@click.argument("route", metavar="ROUTE...", nargs=-1, required=True, shell_complete=route_names)
+def reset(route: tuple[str, ...]) -> None:
     """Restore a route's traffic split to the one in the config file.
+
+    If you list several routes, they are reset atomically.
 
     \b
     Examples:
       lb split reset shop
+      lb split reset shop api
     """
+    splits = dict.fromkeys(route)
+    if len(splits) == 1:
+        response = send_write("DELETE", api_path("v1", "splits", route[0]))
+    else:
+        response = send_write("PATCH", "/v1/splits", {"splits": splits})
     print_write_result(
-        send_write("DELETE", api_path("v1", "splits", route)),
-        f"{route} uses the split from the config file again",
+        response, "; ".join(f"{each} uses the split from the config file again" for each in splits)
     )
 
 

@@ -42,7 +42,9 @@ from lb.registry import (
     RolloutStage,
     SetElection,
     SetSplit,
+    SetSplits,
     affected_rollout,
+    changed_splits,
     to_full_dict,
 )
 from lb.registry.purges import format_purge as purge_in_words
@@ -168,7 +170,7 @@ def _describe_rollout(command: Command, reply: Reply, registry: Registry) -> str
 
 
 MISC_COMMANDS = (
-    SetSplit, BlockClient, PurgeCache, MigrateRegistry, BumpRevision, SetElection,
+    SetSplit, SetSplits, BlockClient, PurgeCache, MigrateRegistry, BumpRevision, SetElection,
     AcquireLock, ReleaseLock, EndLocks,
 )  # fmt: skip
 
@@ -202,9 +204,10 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
     """
     Describe the effect of a command in `MISC_COMMANDS`: splits, blocks, purges, locks and so on.
     """
-    if isinstance(command, SetSplit):
-        shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in command.shares)
-        yield f"traffic split of route {command.route} set to {shares or 'the config file values'}"
+    if isinstance(command, SetSplit | SetSplits):
+        for route, pairs in changed_splits(command):
+            shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in pairs)
+            yield f"traffic split of route {route} set to {shares or 'the config file values'}"
     if isinstance(command, BlockClient):
         until = f"blocked until {_format_time(command.at + command.lasts)}" if command.lasts else "unblocked"
         yield f"client {command.client} is {until}"

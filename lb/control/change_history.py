@@ -38,6 +38,7 @@ from lb.registry import (
     Reply,
     Rollout,
     SetSplit,
+    SetSplits,
     to_full_dict,
 )
 from lb.renames import public_name
@@ -182,9 +183,10 @@ class ChangeHistory:
             record = orjson.loads(line)
             touched = record.pop("touched", [])
             if record["undo"] is not None:
-                path = record["undo"][1]
-                touched.append(path)
-                if not changed_since.isdisjoint((path, path.partition("/backends/")[0])):
+                _, path, body = record["undo"]
+                paths = list(map(_split_path, body["splits"])) if path == "/v1/splits" else [path]
+                touched += paths
+                if not changed_since.isdisjoint((*paths, path.partition("/backends/")[0])):
                     record["undo"] = None
             changed_since.update(touched)
             found.append(record)
@@ -264,15 +266,25 @@ def is_too_frequent(command: Command | None) -> bool:
     return isinstance(command, UNRECORDED) or (isinstance(command, PurgeCache) and bool(command.tags))
 
 
+def _split_path(route: str) -> str:
+    return f"/v1/splits/{quote(route, safe='')}"
+
+
+def _percentages(registry: Registry, route: str) -> JsonDict | None:
+    """Return a route's runtime split in the admin API's form, or None if it has none."""
+    split = registry.splits.get(route)
+    return None if split is None else {name: f"{100 * share:g}%" for name, share in split.shares}
+
+
 def undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
     if isinstance(command, SetSplit):
-        path = f"/v1/splits/{quote(command.route, safe='')}"
-        split = before.splits.get(command.route)
-        if split is None:
-            return "DELETE", path, None
-        return "PUT", path, {"shares": {name: f"{100 * share:g}%" for name, share in split.shares}}
+        shares = _percentages(before, command.route)
+        return "PUT" if shares else "DELETE", _split_path(command.route), shares and {"shares": shares}
+    if isinstance(command, SetSplits):
+        splits = {route: _percentages(before, route) for route, _ in command.splits}
+        return "PATCH", "/v1/splits", {"splits": splits}
     if isinstance(command, BlockClient) and command.lasts:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
     return None if command is None else _backend_undo_request(command, applied.reply, before)

@@ -15,7 +15,8 @@ from lb.cluster.proposals import RegistryStore
 from lb.config.load import LoadedConfig
 from lb.config.schema import Config
 from lb.errors import AccordError
-from lb.registry import Actor, SetSplit, Split
+from lb.registry import Actor, SetSplit, SetSplits, Split, changed_splits
+from lb.registry.splits import ROUTES_MAX
 
 
 def superseded_splits(before: Config, after: Config, splits: Mapping[str, Split]) -> Iterator[str]:
@@ -38,23 +39,27 @@ async def reset_superseded_splits(
     """
     messages = []
     splits = store.registry.splits
+    routes = []
     for route in superseded_splits(before, loaded.config, splits):
         if splits[route].changed.at > written:
             messages.append(
                 f"route {route} keeps the split from `lb split set`, which is newer than this "
                 f"config file; run `lb split reset {route}` to use the file"
             )
-            continue
-        try:
-            await store.propose(SetSplit(route=route, by=by, at=at))
-        except AccordError as error:
-            messages.append(
-                f"route {route} keeps its runtime split, which overrides the config file: {error.summary}"
-            )
         else:
-            messages.append(
-                f"route {route} uses the config file again instead of the split from `lb split set`"
-            )
+            routes.append(route)
+    commands: list[SetSplit | SetSplits] = [SetSplit(route=route, by=by, at=at) for route in routes]
+    # Reset the routes together, unless that would raise the feature level and so prevent a downgrade.
+    if 1 < len(routes) <= ROUTES_MAX and store.registry.level >= SetSplits.needs_level:
+        commands = [SetSplits(splits=tuple((route, ()) for route in routes), by=by, at=at)]
+    for command in commands:
+        try:
+            await store.propose(command)
+        except AccordError as error:
+            outcome = f"keeps its runtime split, which overrides the config file: {error.summary}"
+        else:
+            outcome = "uses the config file again instead of the split from `lb split set`"
+        messages += [f"route {route} {outcome}" for route, _ in changed_splits(command)]
     return messages
 
 

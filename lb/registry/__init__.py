@@ -53,7 +53,7 @@ from lb.registry.restore import restorable_parts
 from lb.registry.revision_bump import BumpRevision, bumped_revision
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict
-from lb.registry.splits import SetSplit
+from lb.registry.splits import SetSplit, SetSplits, Shares, changed_splits
 from lb.registry.state import Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
 from lb.registry.timers import LeaderTimers
@@ -128,6 +128,8 @@ __all__ = [
     "RolloutStage",
     "SetElection",
     "SetSplit",
+    "SetSplits",
+    "Shares",
     "Source",
     "Split",
     "SyncFile",
@@ -139,6 +141,7 @@ __all__ = [
     "apply_member_change",
     "backends_by_key",
     "bumped_revision",
+    "changed_splits",
     "command_from_dict",
     "command_to_dict",
     "decode_command",

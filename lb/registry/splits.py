@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
-from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
+from lb.registry.commands import Command, IfMatch, Outcome, Refusal, RefusalCode, Reply
 from lb.registry.state import Registry
 from lb.registry.validate import QUOTED_LENGTH_MAX, is_valid_name
 from lb.registry.values import ChangeStamp, Split
@@ -13,7 +13,10 @@ from lb.support.fast_dataclass import dataclass, replace
 
 SPLITS_MAX = 4_096
 SHARES_MAX = 64  # Per route.
+ROUTES_MAX = 256  # Per command.
 SUM_TOLERANCE = 1e-6  # Tolerance when checking that the shares sum to 1.
+
+Shares = tuple[tuple[str, float], ...]  # Pairs of an upstream and its fraction of the traffic.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,36 +28,71 @@ class SetSplit(Command):
 
     upstream: str = ""
     route: str
-    shares: tuple[tuple[str, float], ...] = ()
+    shares: Shares = ()
 
 
-def set_split(registry: Registry, command: SetSplit) -> tuple[Registry, Reply]:
-    """Apply a `SetSplit` command."""
-    route, before = command.route, registry.splits.get(command.route)
-    if refusal := _check_if_match(command, before) or check_shares(route, command.shares):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetSplits(Command):
+    """
+    Change the traffic splits of several routes in one revision, or change none of them.
+
+    `splits` pairs each route with its shares, as in `SetSplit`. `if_match` must hold for every route.
+    """
+
+    kind: ClassVar[str] = "set-splits"
+    needs_level: ClassVar[int] = 3
+    targets_upstream: ClassVar[bool] = False
+
+    upstream: str = ""
+    splits: tuple[tuple[str, Shares], ...]
+
+
+def changed_splits(command: SetSplit | SetSplits) -> tuple[tuple[str, Shares], ...]:
+    """Return the routes of a command, each with its new shares."""
+    return command.splits if isinstance(command, SetSplits) else ((command.route, command.shares),)
+
+
+def set_splits(registry: Registry, command: SetSplit | SetSplits) -> tuple[Registry, Reply]:
+    """Apply a `SetSplit` or `SetSplits` command."""
+    changes, before = changed_splits(command), registry.splits
+    if refusal := _check_changes(before, changes, command.if_match):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
-    if before is None and len(registry.splits) >= SPLITS_MAX:
-        refusal = Refusal(RefusalCode.TOO_MANY, f"the limit of {SPLITS_MAX} traffic splits has been reached")
-        return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
-    if command.shares == (before.shares if before else ()):
-        etag = before.changed.revision if before else 0
+    wanted = dict(changes)
+    if all(shares == (before[route].shares if route in before else ()) for route, shares in changes):
+        etag = max((before[route].changed.revision for route in wanted if route in before), default=0)
         return registry, Reply(Outcome.UNCHANGED, registry.revision, etag=etag)
     revision = registry.revision + 1
-    splits = {name: split for name, split in registry.splits.items() if name != route}
-    if command.shares:
-        splits[route] = Split(command.shares, ChangeStamp(command.by, revision, command.at))
+    stamp = ChangeStamp(command.by, revision, command.at)
+    splits = {route: split for route, split in before.items() if route not in wanted}
+    # Unchanged routes get the new revision too, so that one ETag matches all of them.
+    splits |= {route: Split(shares, stamp) for route, shares in changes if shares}
     after = replace(registry, revision=revision, splits=splits)
     return after, Reply(Outcome.CHANGED, revision, etag=revision)
 
 
-def _check_if_match(command: SetSplit, before: Split | None) -> Refusal | None:
-    wanted = command.if_match
+def _check_changes(
+    before: Mapping[str, Split], changes: Sequence[tuple[str, Shares]], if_match: IfMatch
+) -> Refusal | None:
+    for route, shares in changes:
+        if refusal := _check_if_match(route, before.get(route), if_match) or check_shares(route, shares):
+            return refusal
+    routes = {route for route, _ in changes}
+    if not 0 < len(routes) == len(changes) <= ROUTES_MAX:
+        return Refusal(
+            RefusalCode.INVALID, f"a change must list 1 to {ROUTES_MAX} routes, without duplicates"
+        )
+    added = sum(route not in before for route in routes)
+    if added and len(before) + added > SPLITS_MAX:
+        return Refusal(RefusalCode.TOO_MANY, f"the limit of {SPLITS_MAX} traffic splits has been reached")
+    return None
+
+
+def _check_if_match(route: str, before: Split | None, wanted: IfMatch) -> Refusal | None:
     if wanted is None or (before and (wanted == "*" or before.changed.revision in wanted)):
         return None
     return Refusal(
         RefusalCode.PRECONDITION_FAILED,
-        f"the traffic split of route {command.route[:QUOTED_LENGTH_MAX]} does not match the "
-        "expected revision",
+        f"the traffic split of route {route[:QUOTED_LENGTH_MAX]} does not match the expected revision",
         "read the current split, and retry with the new revision if the change is still needed",
     )
 

@@ -48,7 +48,7 @@ from lb.registry.restore import is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, reset_etags
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, apply_rollout
 from lb.registry.serialize import from_dict, to_dict
-from lb.registry.splits import SetSplit, set_split
+from lb.registry.splits import SetSplit, SetSplits, set_splits
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import LABELS_MAX, check_command, is_valid_name
@@ -509,5 +509,6 @@ HANDLERS: Final[Mapping[type[Command], Callable[[Registry, Any], tuple[Registry,
     BumpRevision: apply_revision_bump,
     Restore: _restore,
     SetElection: _set_election,
-    SetSplit: set_split,
+    SetSplit: set_splits,
+    SetSplits: set_splits,
 }

@@ -28,7 +28,8 @@ ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config
 # The highest feature level that this version supports. If you add something that an older version
 # cannot apply, increment this, list the feature here and set `Command.needs_level`.
 # Level 2: cache purges.
-FEATURE_LEVEL = 2
+# Level 3: changing the traffic splits of several routes in one command.
+FEATURE_LEVEL = 3
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 

@@ -76,6 +76,7 @@ MAY = {
     "DELETE /v1/locks/{name}": "wa",
     "POST /v1/locks/{name}/break": "a",
     "GET /v1/splits": "rwa",
+    "PATCH /v1/splits": "wa",
     "PUT /v1/splits/{name}": "wa",
     "DELETE /v1/splits/{name}": "wa",
     "GET /v1/clients": "rwa",

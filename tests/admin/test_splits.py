@@ -46,6 +46,32 @@ def test_a_split_is_set_live_and_reset(office: AdminHarness) -> None:
     assert routed(office) == ("images", ())
 
 
+def test_several_routes_are_switched_and_reset_in_one_revision(office: AdminHarness) -> None:
+    config = office.instance.config
+    routes = {**config.route, "api": config.route["images"].model_copy(update={"path": ["/api"]})}
+    office.instance.config = config.model_copy(update={"route": routes})
+    revision = office.instance.store.registry.revision
+
+    assert run(office, "set", "images", "app=100%", "api", "app=10%", "images=80%").exit_code == 2
+    assert run(office, "set", "images", "app=100%", "api", "app=10%", "images=90%").exit_code == 0
+    assert routed(office) == (None, (("app", 1.0),))
+    assert routed(office, "api") == (None, (("images", 0.9), ("app", 0.1)))
+
+    assert run(office, "set", "images", "api", "images=100%").exit_code == 0
+    assert routed(office) == routed(office, "api") == (None, (("images", 1.0),))
+
+    assert run(office, "reset", "images", "api").exit_code == 0
+    assert routed(office) == routed(office, "api") == ("images", ())
+    assert office.instance.store.registry.revision == revision + 3
+
+
+@pytest.mark.parametrize(
+    "splits", [None, {}, [], {"images": {}}, {"images": "app"}, {"images": {"app": None}}]
+)
+def test_malformed_change_of_several_routes_is_rejected(office: AdminHarness, splits: object) -> None:
+    assert office.ask("PATCH", "/v1/splits", {"splits": splits}).status in (400, 422)
+
+
 def test_instance_that_lacks_an_upstream_uses_its_config_file(office: AdminHarness) -> None:
     run(office, "set", "images", "app=50%", "images=50%")
     config = office.instance.config
@@ -87,6 +113,10 @@ def test_split_update_is_conditional_on_the_version_read(office: AdminHarness) -
         (["set", "images", "app"], 2, "is not a valid share"),
         (["set", "images", "nowhere=100%"], 2, "there is no upstream nowhere"),
         (["set", "old", "app=100%"], 2, "does not forward to an upstream"),
+        (["set", "images", "app=100%", "nowhere", "app=100%"], 1, "no route nowhere"),
+        (["set", "images", "app=100%", "images", "app=100%"], 2, "listed twice"),
+        (["set", "images", "app=100%", "old"], 2, "is not a valid share"),
+        (["set", "app=100%", "images"], 2, "is not a valid share"),
         (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
     ],
 )

@@ -101,6 +101,8 @@ def test_event_history_is_printed_up_to_now(fake: FakeAdmin) -> None:
         ),
         ({"kind": "set-split", "route": "api", "shares": {}},
          "route api is split as in the config file"),
+        ({"kind": "set-splits", "splits": {"api": {"app": 1.0}, "shop": {}}},
+         "route api is split 100% to app; route shop is split as in the config file"),
         ({"kind": "block-client", "client": "192.0.2.1", "until": None},
          "client 192.0.2.1 is unblocked"),
         ({"kind": "purge-cache"}

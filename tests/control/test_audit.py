@@ -43,6 +43,7 @@ from lb.registry import (
     Restore,
     SetElection,
     SetSplit,
+    SetSplits,
     SyncFile,
     VoteOnRollout,
     encode_member,
@@ -111,6 +112,8 @@ def _without_backends(log: Log) -> dict[str, str]:
     lines["end-locks"] = log.write(EndLocks(at=AT, ends=(("nightly", f"{OPS.token}/l"),)))
     shares = (("api", 0.99), ("canary", 0.01))
     lines["set-split"] = log.write(SetSplit(route="shop", shares=shares, by=OPS, at=AT))
+    lines["set-splits"] = log.write(SetSplits(splits=(("shop", ()), ("api", shares)), by=OPS, at=AT))
+    assert "shop set to the config file values; traffic split of route api set to 99%" in lines["set-splits"]
     lines["block-client"] = log.write(BlockClient(client="192.0.2.1", lasts=60, by=OPS, at=AT))
     purge = PurgeCache(tags=("a", "b"), path="/x", route="shop", by=OPS, at=AT)
     lines["purge-cache"] = log.write(purge)

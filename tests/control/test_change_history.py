@@ -25,6 +25,7 @@ from lb.registry import (
     Registry,
     RemoveBackend,
     SetSplit,
+    SetSplits,
     UpstreamEntry,
     apply,
 )
@@ -84,6 +85,21 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> No
     assert undo[3] == ["DELETE", "/v1/clients/192.0.2.1/block", None]
     assert undo[4][:2] == ["PUT", PATH]
     assert undo[4][2]["weight"] == 3
+
+
+def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: Group) -> None:
+    new = (("new", 1.0),)
+    group.do(SetSplit(route="r", shares=(("app", 1.0),), by=OPS, at=AT))
+    group.do(SetSplits(splits=(("r", new), ("s", new)), by=OPS, at=AT))
+    group.do(SetSplits(splits=(("t", new), ("u", new)), by=OPS, at=AT))
+    group.do(SetSplit(route="u", by=OPS, at=AT))
+
+    assert [each["undo"] for each in group.told()] == [
+        None,
+        ["PATCH", "/v1/splits", {"splits": {"r": {"app": "100%"}, "s": None}}],
+        None,
+        ["PUT", "/v1/splits/u", {"shares": {"new": "100%"}}],
+    ]
 
 
 def test_undo_restores_the_previous_value(group: Group) -> None:

@@ -10,7 +10,7 @@ from admin_harness import MemoryStore
 
 from config.harness import ConfigDir
 from lb.control.split_reset import latest_mtime, reset_superseded_splits
-from lb.registry import Actor, SetSplit
+from lb.registry import Actor, RaiseFeatureLevel, SetSplit
 
 FILE = """
 [listener.web]
@@ -54,6 +54,24 @@ async def test_reload_ends_a_split_only_if_its_route_changed(
     assert ("r" in store.registry.splits) is stays
     assert says in " ".join(told)
     assert bool(told) is bool(says)
+
+
+@pytest.mark.parametrize(("level", "writes"), [(2, 2), (3, 1)])
+async def test_reload_resets_routes_together_if_the_cluster_supports_it(
+    folder: ConfigDir, level: int, writes: int
+) -> None:
+    store = MemoryStore()
+    await store.propose(RaiseFeatureLevel(level=level, by=BY, at=100.0))
+    for route in "st":
+        await store.propose(SetSplit(route=route, shares=(("new", 1.0),), by=BY, at=100.0))
+    running = folder.load(
+        OLD + "".join(f"[route.{each}]\npath = '/{each}'\nupstream = 'new'\n" for each in "st")
+    )
+    revision = store.registry.revision
+
+    messages = await reset_superseded_splits(store, running.config, folder.load(OLD), 200.0, BY, 300.0)
+
+    assert (len(messages), store.registry.splits, store.registry.revision) == (2, {}, revision + writes)
 
 
 def test_modification_time_ignores_missing_files(tmp_path: Path) -> None:

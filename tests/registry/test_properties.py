@@ -41,6 +41,7 @@ from lb.registry import (
     Restore,
     RolloutStage,
     SetSplit,
+    SetSplits,
     SyncFile,
     UpstreamEntry,
     VoteOnRollout,
@@ -151,6 +152,13 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         SetSplit,
         route=st.sampled_from(["r", "s"]),
         shares=st.sampled_from([(), (("a", 1.0),), (("a", 0.99), ("b", 0.01)), (("a", 0.5),)]),
+        **ABOUT_NONE,
+    ),
+    st.builds(
+        SetSplits,
+        splits=st.lists(
+            st.tuples(st.sampled_from("rst"), st.sampled_from([(), (("a", 1.0),), (("a", 0.5),)])), max_size=3
+        ).map(tuple),
         **ABOUT_NONE,
     ),
     st.builds(

@@ -347,6 +347,7 @@ class Event(Revision, total=False):
     locks: list[LockChange]
     route: str
     shares: dict[str, float]
+    splits: dict[str, dict[str, float]]
     client: str
     until: UnixTime | None
     purged: PurgeScope

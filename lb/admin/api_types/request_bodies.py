@@ -43,6 +43,12 @@ class Shares(TypedDict):
     shares: dict[str, str]
 
 
+class SplitsPatch(TypedDict):
+    """For each route, a percentage for each upstream. Null restores the split of the config file."""
+
+    splits: dict[str, dict[str, str] | None]
+
+
 class LockRequest(TypedDict, total=False):
     """An `owner` and a `ttl` to acquire a lock, or the fencing `token` to renew it."""
 

@@ -1,0 +1,59 @@
+"""Changing the traffic splits of several routes with one command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lb.registry import Actor, Outcome, Registry, SetSplit, SetSplits, Shares, apply, required_level, splits
+from lb.registry.commands import RefusalCode
+from registry.harness import apply_accepted, refusal_code
+
+BY = Actor(token="deploy", member="a")
+BLUE, GREEN = (("blue", 1.0),), (("green", 1.0),)
+EMPTY = Registry("0" * 32, level=3)
+
+
+def switch(*changes: tuple[str, Shares], **more: Any) -> SetSplits:
+    return SetSplits(splits=changes, by=BY, at=1.0, **more)
+
+
+def test_routes_change_in_one_revision() -> None:
+    before = apply_accepted(EMPTY, switch(("a", BLUE), ("b", BLUE), ("c", BLUE), ("d", GREEN)))
+    command = switch(("a", GREEN), ("b", ()), ("d", GREEN))
+
+    after = apply_accepted(before, command)
+
+    assert after.revision == 2
+    assert {route: (each.shares, each.changed.revision) for route, each in after.splits.items()} == {
+        "a": (GREEN, 2),
+        "c": (BLUE, 1),
+        "d": (GREEN, 2),
+    }
+    assert apply(after, command)[1].outcome is Outcome.UNCHANGED
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (switch(("a", GREEN), ("b", (("green", 0.5),))), RefusalCode.INVALID),
+        (switch(("a", GREEN), ("a", BLUE)), RefusalCode.INVALID),
+        (switch(), RefusalCode.INVALID),
+        (switch(("a", GREEN), ("b", GREEN), if_match=(1,)), RefusalCode.PRECONDITION_FAILED),
+        (switch(("a", GREEN), ("b", GREEN), ("c", GREEN)), RefusalCode.TOO_MANY),
+    ],
+)
+def test_one_refused_route_refuses_all(
+    command: SetSplits, code: RefusalCode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(splits, "SPLITS_MAX", 2)
+    before = apply_accepted(EMPTY, switch(("a", BLUE)))
+
+    assert refusal_code(before, command) is code
+    assert apply(before, command)[0] is before
+
+
+def test_only_the_command_for_several_routes_needs_feature_level_3() -> None:
+    assert required_level(switch(("a", GREEN))) == 3
+    assert required_level(SetSplit(route="a", shares=GREEN, by=BY, at=1.0)) == 1
