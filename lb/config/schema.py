@@ -15,7 +15,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import (
     Discriminator,
-    Field,
     SerializationInfo,
     SerializerFunctionWrapHandler,
     Tag,
@@ -30,18 +29,17 @@ from lb.config.acme import Acme, Certificate
 from lb.config.admin import Admin, AdminTls, Token
 from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
-    ErrorStatus,
     HeaderName,
     HostPattern,
     Location,
     Method,
-    Network,
     PathPattern,
     RequestKey,
     UpgradeToken,
     UrlPath,
 )
 from lb.config.kubernetes import Kubernetes
+from lb.config.listeners import Listener, ListenerLimits, ListenerTimeouts
 from lb.config.match_values import CookieName, MatchedHeaderName, MatchValue, ParameterName
 from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternals
 from lb.config.secrets import redact_passwords
@@ -51,7 +49,6 @@ from lb.config.section import (
     File,
     NameStr,
     OneOrMany,
-    PositiveSeconds,
     Seconds,
     Section,
     String,
@@ -71,18 +68,14 @@ from lb.config.upstreams import (
 )
 from lb.config.value_types import (
     NAME_MAX,
-    AllowSingle,
-    ByteRate,
     Choice,
     DnsServer,
     Integer,
-    ListenAddress,
     LogFormat,
     LogOutput,
     Name,
     Percentage,
     PublicText,
-    Size,
     WorkerCount,
     quote_value,
     value_error,
@@ -120,8 +113,6 @@ __all__ = [
 ]
 
 WORKERS_MAX = 256
-CONNECTIONS_MAX = 1_000_000
-STREAMS_MAX = 4_096
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
 
@@ -226,195 +217,6 @@ class AccessLog(Section):
         'Data to omit from the access log: "query" for query strings, or the names of headers.',
         ["query", "referer"],
     )
-
-
-class ListenerLimits(Section):
-    """Limits on client connections and request sizes."""
-
-    noun = "a listener's limits"
-
-    connections: Annotated[int, Integer(1, CONNECTIONS_MAX)] = setting(
-        10_000,
-        "Maximum number of open client connections on this instance. The limit is divided among the workers.",
-    )
-    header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
-        32 * 1024, "Maximum total size of a request line and its headers. Larger requests get a 431 response."
-    )
-    headers: Annotated[int, Integer(1, 10_000)] = setting(
-        100, "Maximum number of headers in a request. Requests with more get a 431 response."
-    )
-    request_line: Annotated[int, Size(64, 1 << 20)] = setting(
-        8 * 1024, "Maximum length of the request line. Longer requests get a 414 response."
-    )
-    concurrent_streams: Annotated[int, Integer(1, STREAMS_MAX)] = setting(
-        128,
-        "Maximum number of concurrent requests (streams) on one HTTP/2 client connection. A change applies"
-        " to new connections.",
-    )
-    connections_per_client: Annotated[int, Integer(0, CONNECTIONS_MAX)] = setting(
-        0,
-        "Maximum number of open connections from one client IP address (for IPv6, from one /64"
-        " network). The limit is divided among the workers. Further connections get a 429"
-        " response. 0 means no limit.",
-    )
-    body_rate: Annotated[int, ByteRate()] = setting(
-        0,
-        "Minimum upload rate for a request body, with a grace period of 5 seconds. Slower requests"
-        ' get a 408 response. "0" means no minimum.',
-    )
-
-
-class ListenerTimeouts(Section):
-    """Timeouts for client connections."""
-
-    noun = "a listener's timeouts"
-
-    header: PositiveSeconds = setting(
-        10.0,
-        "Time allowed for receiving a request's headers, counted from its first byte. Slower"
-        " requests get a 408 response.",
-    )
-    stall: PositiveSeconds = setting(
-        30.0,
-        "Maximum time without progress while reading a request body from the client or writing a"
-        " response body to it.",
-    )
-    idle: PositiveSeconds = setting(
-        75.0, "How long an idle keep-alive connection stays open between requests."
-    )
-
-
-class Listener(SectionWithInternals):
-    """A listener, which accepts client connections on one or more addresses."""
-
-    noun = "a listener"
-
-    address: Annotated[list[Annotated[str, ListenAddress()]], AllowSingle(), Field(min_length=1)] = setting(
-        ..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080"
-    )
-    upstream: NameStr | None = setting(
-        None, "Default upstream, which receives the requests that match no route.", "app"
-    )
-    tls: OneOrMany[Certificate] = setting(
-        [],
-        "Enable TLS with these certificates. The certificate is selected by server name (SNI), and"
-        " the first one is the default. Certificates are reloaded when their files change.",
-        {"cert": "example.pem", "key": "example.key"},
-        {"acme": ["example.com"]},
-    )
-    tls_min: Annotated[str, Choice(("1.2", "1.3"))] = setting("1.2", "Minimum TLS version.")
-    client_auth: Annotated[str, Choice(("none", "request", "require"))] = setting(
-        "none",
-        'Client certificate authentication (mTLS): "none" disables it, "request" makes a'
-        ' certificate optional, and "require" makes it mandatory. The certificate\'s subject and'
-        " subject alternative names are sent to backends in the X-Client-Cert-Subject and"
-        " X-Client-Cert-SAN headers.",
-    )
-    client_ca: File | None = setting(
-        None, "CA certificates (PEM file) for verifying client certificates.", "clients-ca.pem"
-    )
-    pass_client_cert: Bool = setting(
-        True, "Send the whole verified client certificate to backends in the Client-Cert header (RFC 9440)."
-    )
-    ready_path: Annotated[str, UrlPath()] | None = setting(
-        None,
-        "URL path of a readiness check that Accord answers itself on this listener. It returns 503"
-        " once shutdown begins.",
-        "/-/ready",
-    )
-    trusted_proxies: OneOrMany[Annotated[str, Network()]] = setting(
-        [],
-        "Proxies whose X-Forwarded-* and PROXY protocol headers are trusted: networks, IP"
-        ' addresses, or "unix" for clients on a Unix socket.',
-        ["10.0.0.0/8", "::1"],
-    )
-    proxy_protocol: Bool = setting(
-        False,
-        "Require a PROXY protocol header (version 1 or 2) at the start of each connection, before"
-        " any TLS handshake. Only trusted_proxies can then connect.",
-    )
-    http2: Bool = setting(
-        True,
-        "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c) without TLS.",
-    )
-    limits: ListenerLimits = setting(ListenerLimits(), "Limits on client connections and request sizes.")
-    timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")
-
-    plugins: OneOrMany[PluginEntry] = setting(
-        [], "Plugins that run, in this order, for every request on this listener.", ["request_id"]
-    )
-    error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
-        {},
-        "Custom HTML pages, by status code, for the errors that Accord generates itself. A page"
-        " can use the placeholders {status}, {reason}, {id} (the request ID in the access log),"
-        " {upstream} and {detail}.",
-        {"502": "down.html", "503": "down.html", "504": "down.html"},
-    )
-    replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
-        [],
-        "Status codes for which a backend's response is also replaced with the page from error_pages.",
-        [502, 503],
-    )
-    pages: dict[str, dict[str, str]] = internal_field({}, "*pages")
-
-    @model_validator(mode="after")
-    def _check_error_pages(self) -> Listener:
-        for status in self.replace_errors:
-            if str(status) not in self.error_pages:
-                raise value_error(
-                    f"error_pages has no page for {status}",
-                    f'add {status} = "{status}.html" to error_pages',
-                    at=("replace_errors",),
-                )
-        return self
-
-    @model_validator(mode="after")
-    def _check_streams(self) -> Listener:
-        if not self.http2 and self.limits.concurrent_streams != ListenerLimits().concurrent_streams:
-            raise value_error(
-                "concurrent_streams has no effect while http2 is false",
-                "remove one of them",
-                at=("limits", "concurrent_streams"),
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_proxy_protocol(self) -> Listener:
-        if self.proxy_protocol and not self.trusted_proxies:
-            raise value_error(
-                "proxy_protocol requires trusted_proxies; otherwise every connection is rejected",
-                'add trusted_proxies = ["10.0.0.0/8"]',
-                at=("proxy_protocol",),
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_tls(self) -> Listener:
-        if not self.tls:
-            for key in ("tls_min", "client_auth", "client_ca", "pass_client_cert"):
-                if key in self.model_fields_set and getattr(self, key) != (
-                    type(self).model_fields[key].default
-                ):
-                    raise value_error(f"{key} has no effect without tls", "add tls", at=(key,))
-        elif self.client_auth != "none" and self.client_ca is None:
-            raise value_error(
-                "client_auth requires client_ca to verify client certificates",
-                'add client_ca = "clients-ca.pem"',
-                at=("client_auth",),
-            )
-        elif self.client_auth == "none" and self.client_ca is not None:
-            raise value_error(
-                'client_ca has no effect while client_auth is "none"',
-                'add client_auth = "require"',
-                at=("client_ca",),
-            )
-        elif self.client_auth == "none" and not self.pass_client_cert:
-            raise value_error(
-                'pass_client_cert has no effect while client_auth is "none"',
-                "remove it",
-                at=("pass_client_cert",),
-            )
-        return self
 
 
 class Cache(Section):
