@@ -56,7 +56,7 @@ output = "{folder}/access.log"
 address = "127.0.0.1:{port}"
 [route.all]
 upstream = "suite"
-cache = {{ stale = "1m" }}
+cache = {{ stale_if_error = "1m" }}
 [upstream.suite]
 backends = ["127.0.0.1:{backend}"]
 """

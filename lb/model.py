@@ -262,12 +262,16 @@ class RouteCache:
     A route's cache settings.
 
     `default_ttl` is the freshness lifetime of responses that specify none. `stale` is how long a
-    stale response may still be served. Both are in seconds.
+    stale response may still be served, and `stale_if_error` extends that while the backends fail.
+    All are in seconds. `ignore_cookies` and `ignore_query` hold names, or prefixes that end in `*`.
     """
 
     default_ttl: float = 0.0
     stale: float = 0.0
     body_max: int = 1024 * 1024
+    stale_if_error: float = 0.0
+    ignore_cookies: tuple[str, ...] = ()
+    ignore_query: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

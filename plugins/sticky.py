@@ -95,6 +95,7 @@ class Sticky(Plugin["Sticky.Config"]):
         self._state = f"sticky/{config.cookie}"
         self._header = config.header
         self.session_headers = (config.header,)
+        self.routing_cookies = (config.cookie,)
 
     def on_request(self, req: Request) -> None:
         """Prefer the endpoint that the session header or the cookie identifies."""

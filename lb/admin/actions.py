@@ -15,7 +15,7 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain import (
     DecodedSnapshot,
     add_plugin_results,
-    cache_lookup_target,
+    cache_queries,
     decode_snapshot,
     explain_request,
     listed_plugin_uses,
@@ -25,7 +25,7 @@ from lb.admin.explain import (
 from lb.admin.explain_static import add_file_lookup
 from lb.admin.middleware import JsonResponse, only_fields, parse_seconds, query_flag, read_json_body, respond
 from lb.admin.operations import BACKEND, Operation, Permission
-from lb.admin.plugin_dry_run import dry_run_plugins
+from lb.admin.plugin_dry_run import dry_run_plugins, pop_request_changes
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
@@ -75,6 +75,7 @@ class ActionHandlers:
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
         result = await add_file_lookup(result, decoded.config, query.values())
+        changes = None
         if uses := listed_plugin_uses(result, decoded.config):
             code = self._instance.config.plugins.code
             if self._waiting >= WAITING_MAX:
@@ -86,11 +87,11 @@ class ActionHandlers:
                     tried = await dry_run_plugins(uses, code, to_plugin_request(query, result))
             finally:
                 self._waiting -= 1
+            changes = pop_request_changes(tried)
             result = add_plugin_results(result, tried)
-        if target := cache_lookup_target(result, query, decoded.config):
-            about = {"route": result["route"], "host": result["host"], "target": target}
-            entries = await self._instance.query_workers("kept", **about)
-            result["cache"] = sorted(entries, key=itemgetter("worker"))
+        for fields in cache_queries(result, query, decoded.config):
+            entries = await self._instance.query_workers("cache", **fields, changes=changes)
+            result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
 
     @Operation("POST", BACKEND + "/force", Permission.WRITE, body="Force", params="note")

@@ -22,11 +22,12 @@ from lb.admin.middleware import (
 )
 from lb.admin.operations import PURGE, Operation, Permission
 from lb.admin.problems import ApiProblem
+from lb.admin.purge_request import parse_purge_request
 from lb.admin.writes import WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
 from lb.http.routing import normalise_pattern
 from lb.registry import Outcome, PurgeCache, Reply
-from lb.registry.purges import check_purge, format_purge
+from lb.registry.purges import TAGS_MAX, check_purge, format_purge
 
 log = logging.getLogger("lb.audit")
 
@@ -63,17 +64,37 @@ class CacheHandlers:
 
     @Operation(PURGE, "/{page}", Permission.WRITE)
     async def purge_url(self, request: web.Request) -> JsonResponse[api.WriteResult]:
-        """Purge the cached response for this URL; a trailing `.*` purges by path prefix."""
-        path = request.rel_url.raw_path
-        host = request.headers.get("Host", "")
-        is_admin = not host or is_admin_host(host, self._instance.config.admin.hosts)
+        """Purge the cached responses for this URL, for a path wildcard, or for the tags in the headers."""
+        if request.body_exists:
+            hint = "to purge by conditions in a JSON body, use POST /v1/cache/purges"
+            raise ApiProblem("bad-request", "a PURGE request must not have a body", hint)
+        wanted = parse_purge_request(request.rel_url.raw_path, list(request.headers.items()))
         bare = request.clone(rel_url="/")  # The query belongs to the cached URL.
-        command = PurgeCache(
-            host="" if is_admin else parse_value(HostPattern(), strip_port(host), "host"),
-            path=parse_purge_path(path[:-2] if path.endswith(".*") else f"={path}"),
-            **self._writes.command_fields(bare),
-        )
-        return await self._writes.write(bare, command)
+        fields = self._writes.command_fields(bare)
+        if not wanted.tags:
+            host = "" if wanted.all_hosts else self._purged_host(request)
+            command = PurgeCache(host=host, path=parse_purge_path(wanted.path), **fields)
+            return await self._writes.write(bare, command)
+        # One command holds fewer tags than a shop sends. A purge can be repeated, so it needs no key.
+        del fields["idempotency_key"]
+        starts = range(0, len(wanted.tags), TAGS_MAX)
+        commands = [PurgeCache(tags=wanted.tags[at : at + TAGS_MAX], **fields) for at in starts]
+        for command in commands:
+            if refusal := check_purge(command):
+                raise_if_refused(Reply(Outcome.REFUSED, self._instance.store.registry.revision, refusal))
+        for command in commands[:-1]:
+            await self._writes.write(bare, command)
+        return await self._writes.write(bare, commands[-1])
+
+    def _purged_host(self, request: web.Request) -> str:
+        """Return the site that a PURGE request names, or "" if its Host is the admin API itself."""
+        host = request.headers.get("Host", "")
+        local = request.get_extra_info("sockname")
+        has_admin_port = isinstance(local, tuple) and host.endswith(f":{local[1]}")
+        if not host or has_admin_port or is_admin_host(host, self._instance.config.admin.hosts):
+            return ""
+        name: str = parse_value(HostPattern(), strip_port(host), "host")
+        return name
 
     async def _purge_locally(self, command: PurgeCache) -> JsonResponse[api.WriteResult]:
         """Purge only this instance's workers. A worker that starts later has an empty cache."""
@@ -106,7 +127,11 @@ def parse_tags(value: Any) -> tuple[str, ...]:
     tags = [value] if isinstance(value, str) else value or []
     if not isinstance(tags, list) or not all(isinstance(each, str) for each in tags):
         raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
-    return tuple(tag.strip() for each in tags for tag in each.split(","))
+    whole = [tag.strip() for each in tags for tag in each.split(",")]
+    if wildcard := next((tag for tag in whole if tag.endswith("*")), ""):
+        raise ApiProblem("bad-request", f'"*" is not a wildcard in the tag {wildcard[:80]}', "list each tag")
+    # Spaces separate the tags in Surrogate-Key, but are part of a tag in Cache-Groups.
+    return tuple(dict.fromkeys([*whole, *(word for tag in whole for word in tag.split())]))
 
 
 def parse_purge_path(value: object) -> str:

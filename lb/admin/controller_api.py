@@ -135,7 +135,7 @@ class ControllerApi(Protocol):
         - `exchanges` (`id`): the access log record of a request, or of failed ones if `id` is
           empty.
         - `clients`: the busiest clients.
-        - `kept` (`route`, `host`, `target`): the cache state of that response.
+        - `cache` (see `cache_queries` in `explain`): what the cache would do with a request.
         - `purge` (`scopes`): purge the matching cached responses and acknowledge.
         """
         ...

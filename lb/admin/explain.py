@@ -270,14 +270,15 @@ def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> api.Cand
     }
 
 
-def cache_lookup_target(result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig) -> str:
-    """Return the path and query for the cache lookup, or "" if the request bypasses the cache."""
+def cache_queries(
+    result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig
+) -> list[dict[str, str]]:
+    """Return the workers' `cache` query for each upstream that may get the request, if it has a cache."""
     routes = [each for each in config.routes if each.name == result["route"] and each.cache]
-    if not routes or result["answer"] != "forward" or request.method not in ("GET", "HEAD"):
-        return ""
-    url = urlsplit(request.url if "//" in request.url else f"//{request.url.lstrip('/')}")
-    query = f"?{url.query}" if url.query else ""
-    return encode_non_ascii(f"{url.path or '/'}{query}".encode(errors="replace")).decode()
+    if not routes or result["answer"] != "forward":
+        return []
+    upstreams = [result["upstream"]] if result["upstream"] else result["split"] or ()
+    return [to_plugin_request(request, result) | {"upstream": name} for name in upstreams]
 
 
 # Plugin results
@@ -292,12 +293,16 @@ def listed_plugin_uses(result: Mapping[str, Any], config: WorkerConfig) -> list[
 
 def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> dict[str, str]:
     """Convert an explained request to the input format of `plugin_trial`."""
-    url = urlsplit(request.url if "://" in request.url else f"//{request.url.lstrip('/')}")
+    url = urlsplit(request.url if "://" in request.url or request.url[:1] == "/" else f"//{request.url}")
     query = f"?{url.query}" if url.query else ""
+    target = encode_non_ascii(f"{url.path or '/'}{query}".encode(errors="replace")).decode()
     headers = [f"{name}: {value}" for name, value in request.headers if name.lower() != "host"]
-    host = f"Host: {result['host'] or 'localhost'}"
+    # Clients omit a default port from Host, and keep any other.
+    authority = url.netloc.rpartition("@")[2].removesuffix(":443" if url.scheme == "https" else ":80")
+    host = next((value for name, value in request.headers if name.lower() == "host"), authority)
+    lines = [f"{request.method} {target}", f"Host: {host or 'localhost'}", *headers]
     return {
-        "head": "\n".join([f"{request.method} {result['path']}{query}", host, *headers]),
+        "head": "\n".join(lines).encode(errors="replace").decode("latin-1"),
         "client": request.client or "127.0.0.1",
         "scheme": url.scheme or "http",
         "listener": result["listener"],

@@ -21,6 +21,7 @@ from lb.http.local_reply import Reply
 from lb.model import PluginUse
 from lb.plugin.api import Request, is_async_hook
 from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
+from lb.support.json_types import JsonDict
 from lb.testing import FakeContext, FakeRequestSource, request_head
 
 TIMEOUT_S: Final = 10.0
@@ -81,7 +82,22 @@ def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         if isinstance(reply, Reply):
             yield _result_dict(name, location, f"returns {reply.status}", reply.status)
             return
-        yield _result_dict(name, location, PASSES)
+        yield _result_dict(name, location, PASSES) | {"changes": _request_changes(req)}
+
+
+def _request_changes(req: Request) -> JsonDict:
+    """Describe how the plugins so far have changed a request. See `replay_request_changes`."""
+    return {
+        "headers": {name: req.headers.all(name) for name in req.headers.claimed},
+        "target": (req.new_target or b"").decode("latin-1"),
+        "host": (req.new_host or b"").decode("latin-1"),
+    }
+
+
+def pop_request_changes(results: list[JsonDict]) -> JsonDict | None:
+    """Remove the request changes, which may contain secrets, from results. Return the final ones."""
+    changes = [each.pop("changes") for each in results if "changes" in each]
+    return changes[-1] if changes else None
 
 
 def _result_dict(name: str, location: str, summary: str, status: int | None = None) -> dict[str, Any]:

@@ -87,7 +87,8 @@ def _print_routing(data: dict[str, Any]) -> None:
     status = f"{data['status']}: " if data["status"] else ""
     echo(f"result    {status}{data['reason']}")
     for worker in data.get("cache") or ():
-        echo(f"cache     worker {worker['worker']}: {_format_cache_entry(worker)}")
+        upstream = "" if data["upstream"] else f", upstream {worker['upstream']}"
+        echo(f"cache     worker {worker['worker']}{upstream}: {_format_cache_result(worker)}")
     if data["upstream"] is None:
         return
     if data["split"]:
@@ -127,15 +128,15 @@ def _format_outcome(data: dict[str, Any]) -> str:
     return "error from the backend" if data["backend"] else "error response"
 
 
-def _format_cache_entry(worker: dict[str, Any]) -> str:
-    """Describe a worker's cached response, or why it has none."""
-    for entry in worker["kept"]:
-        ttl_s = entry["left_s"]
-        freshness = f"fresh for another {ttl_s} s" if ttl_s > 0 else "stale: the next request revalidates it"
-        return f"cached, {entry['age_s']} s old, {freshness}"
-    if worker["reason"]:
-        return f"the last response was not cached: {'; '.join(worker['reason'])}"
-    return "not cached: not requested yet"
+def _format_cache_result(worker: dict[str, Any]) -> str:
+    """Describe what a worker's cache would do with the request, and why."""
+    text = f"{worker['result']}: {worker['detail']}"
+    if entry := worker["entry"]:
+        left = f", expires in {entry['ttl_s']} s" if worker["result"] == "hit" else ""
+        text += f" ({entry['age_s']} s old{left})"
+    if worker["reason"] and worker["result"] != "hit":
+        text += f"; the last response was not cached: {worker['reason']}"
+    return text
 
 
 def _format_balancing(data: dict[str, Any]) -> str:

@@ -40,6 +40,7 @@ FORBIDDEN_METHODS = ("CONNECT", "PRI")  # never forwarded
 ANY_METHOD = ("*", ".*", "_", "ALL", "ANY")  # how other proxies spell "all methods"
 TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _PATH = re.compile(r"/[!-~]*")
+_NAME_PATTERN = re.compile(r"[\w.$%:@\[\]-][\w.%:@!~+/\[\]-]*\*?|\*", re.ASCII)
 _PATH_SAFE_CHARS = "%/:@!$&'()*+,;=~?"
 # Text that may precede a pasted path: `GET `, `https://a.example`, `./`.
 _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
@@ -279,6 +280,24 @@ class HeaderName(ValueType):
         if "*" in text and not (self.allow_star and text == "*"):
             raise value_error(f'"*" is not a wildcard in {quote_value(text)}', "list each header by name")
         return text.lower()
+
+
+@dataclass(frozen=True, slots=True)
+class NamePattern(ValueType):
+    """The name of a cookie or query parameter (`kind`), or a prefix of names followed by `*`."""
+
+    kind: str
+    description = 'name, or prefix followed by "*"'
+
+    def parse(self, value: object) -> str:
+        """Accept a name as it appears in a request, rejecting lists and regular expressions."""
+        text = self.require_str(value)
+        if not _NAME_PATTERN.fullmatch(text) or text.endswith(".*"):
+            raise value_error(
+                f"{quote_value(text)} is not a valid {self.kind} name",
+                'write each name as a separate item; a "*" at the end matches any suffix, as in "utm_*"',
+            )
+        return text
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ from lb.config.http_types import (
     HostPattern,
     Location,
     Method,
+    NamePattern,
     PathPattern,
     RequestKey,
     UpgradeToken,
@@ -244,9 +245,27 @@ class RouteCache(Section):
     )
     stale: Seconds = setting(
         0.0,
-        "How long an expired response may still be served while it is being refreshed or while the"
-        " backends are failing.",
+        "How long an expired response may still be served while it is refreshed in the background or"
+        " while the backends are failing.",
         "1m",
+    )
+    stale_if_error: Seconds = setting(
+        0.0,
+        "How long an expired response may still be served if the backends are failing. Unlike"
+        " `stale`, it does not apply while they work.",
+        "1h",
+    )
+    ignore_cookies: OneOrMany[Annotated[str, NamePattern("cookie")]] = setting(
+        list,
+        "Cookies to remove from GET and HEAD requests, so that they do not prevent caching. A name"
+        " that ends in `*` matches by prefix.",
+        ["_ga*", "_gid", "_fbp"],
+    )
+    ignore_query: OneOrMany[Annotated[str, NamePattern("query parameter")]] = setting(
+        list,
+        "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in"
+        " them share a cached response. A name that ends in `*` matches by prefix.",
+        ["utm_*", "gclid", "fbclid"],
     )
     body_max: Bytes = setting(
         1024 * 1024,
@@ -257,6 +276,16 @@ class RouteCache(Section):
     @classmethod
     def _expand_true(cls, value: object) -> object:
         return {} if value is True else value
+
+    @model_validator(mode="after")
+    def _check_stale_if_error(self) -> RouteCache:
+        if 0 < self.stale_if_error <= self.stale:
+            raise value_error(
+                "stale_if_error has no effect, because stale already covers backend failures for as long",
+                "remove it, or make it longer than stale",
+                at=("stale_if_error",),
+            )
+        return self
 
 
 class Respond(Section):

@@ -33,10 +33,9 @@ IdentityKey = bytes | None
 # backends read `X.Name` and `X_Name` as `X-Name`.
 _BYPASSES: Final = 1
 _IDENTIFIES: Final = 2
-_SELECTS: Final = 4
-_KEYED: Final = 8
-_ACCEPT: Final = 16
-_ORIGIN: Final = 32
+_KEYED: Final = 4
+_ACCEPT: Final = 8
+_ORIGIN: Final = 16
 _ROLES: Final = {
     # Some applications use these instead of the request's path or method.
     **dict.fromkeys(
@@ -46,7 +45,6 @@ _ROLES: Final = {
     ),
     # Only the backend may evaluate these (RFC 9111 4.3.2).
     **dict.fromkeys((b"if-match", b"if-unmodified-since"), _BYPASSES),
-    **dict.fromkeys((b"if-none-match", b"if-modified-since", b"range"), _SELECTS),
     # With these, scripts request a page fragment or its data: htmx, Turbo, jQuery, Next.js.
     **dict.fromkeys(
         b"hx-request hx-boosted hx-target hx-trigger turbo-frame x-requested-with rsc"
@@ -90,6 +88,8 @@ _NOT_UPDATED_BY_304: Final = frozenset(  # A 304 does not update these (RFC 9111
 _TAGS_LINE: Final = re.compile(
     rb"\r\n(?:cache-tag|surrogate-key|xkey|(?:x-|purge-)?cache-tags|x-magento-tags):([^\r]*)", re.I
 )
+_CONDITION_NAMES: Final = frozenset({b"if-modified-since", b"if-none-match", b"if-range", b"range"})
+_TOTAL_LENGTH: Final = re.compile(rb"bytes \d+-\d+/(\d{1,18})", re.I)
 _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 
 CACHEABLE_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
@@ -116,17 +116,17 @@ class Freshness(NamedTuple):
 
 
 class CacheDefaults(NamedTuple):
-    """A route's default lifetime and stale period, in seconds. See `lb.model.RouteCache`."""
+    """A route's default lifetime and stale periods, in seconds. See `lb.model.RouteCache`."""
 
     lifetime: float = 0.0
     stale: float = 0.0
+    stale_if_error: float = 0.0
 
 
 class CacheRequest(NamedTuple):
     """The properties of a request's headers that affect caching."""
 
     personal: bool = False  # The request has credentials or otherwise identifies a user.
-    conditional: bool = False  # The request is conditional or has a Range.
     # Header lines that become part of the cache key: those that request a page fragment, and those
     # in which a proxy gives the original URL.
     key_headers: bytes = b""
@@ -157,7 +157,7 @@ def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | Non
     if b"json" in types or b"turbo-stream" in types:
         keyed += accept
     personal = any(_header_roles(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
-    return CacheRequest(personal, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
+    return CacheRequest(personal, b"\r".join(keyed), bool(roles & _ORIGIN))
 
 
 def _header_roles(name: bytes) -> int:
@@ -204,7 +204,9 @@ def check_storable(
         and status in DEFAULT_TTL_STATUSES
         and not personal
     ):
-        freshness = Freshness(defaults.lifetime, 0.0, False, defaults.stale, defaults.stale)
+        freshness = Freshness(
+            defaults.lifetime, 0.0, False, defaults.stale, max(defaults.stale, defaults.stale_if_error)
+        )
     if freshness is None:
         return "the response has no freshness lifetime, such as max-age or Expires"
     age = _parse_age(lines)
@@ -213,6 +215,27 @@ def check_storable(
     if personal and not freshness.public:
         return "the request has credentials, and the response has neither public nor s-maxage"
     return freshness._replace(age=age)
+
+
+def is_full_response_unknown(status: int, lines: bytes) -> bool:
+    """
+    Whether a response is a 304 that does not show whether the full response is cacheable.
+
+    A 304 must repeat the caching headers (RFC 9110 15.4.5), but many servers omit them.
+    """
+    names = (b"cache-control", b"cdn-cache-control", b"expires", b"pragma", b"set-cookie")
+    return status == 304 and not any(header_values(lines, name) for name in names)
+
+
+def varies_by_conditions(lines: bytes) -> bool:
+    """Whether Vary lists Range or a precondition, so that no full response matches the request."""
+    return not _CONDITION_NAMES.isdisjoint(parse_vary(lines) or ())
+
+
+def full_length(lines: bytes) -> int:
+    """Return the length of the full body according to Content-Range, or -1 if it is unknown."""
+    found = _TOTAL_LENGTH.fullmatch(b"".join(header_values(lines, b"content-range")))
+    return -1 if found is None else int(found[1])
 
 
 def _no_store_reason(status: int, lines: bytes, directives: dict[str, bytes]) -> str:
@@ -253,13 +276,14 @@ def _compute_freshness(
     # s-maxage implies proxy-revalidate (RFC 9111 5.2.2.10), so only the backend's own directives
     # can then allow stale responses.
     default_stale = 0.0 if shared else defaults.stale
+    default_error_s = 0.0 if shared else max(defaults.stale, defaults.stale_if_error)
     revalidate_s = max(_parse_delta_seconds(directives.get("stale-while-revalidate", b"")), default_stale)
     return Freshness(
         lifetime,
         0.0,
         public,
         revalidate_s,
-        max(_parse_delta_seconds(directives.get("stale-if-error", b"")), default_stale),
+        max(_parse_delta_seconds(directives.get("stale-if-error", b"")), default_error_s),
     )
 
 
@@ -363,8 +387,13 @@ def headers_to_store(lines: bytes) -> bytes:
 
 
 def strip_cache_tags(lines: bytes) -> bytes:
-    """Remove the cache tag headers, which are meant for the proxy and not for clients."""
+    """Remove the cache tag headers, which are meant for caches and not for end users."""
     return _TAGS_LINE.sub(b"", lines)
+
+
+def cache_tag_lines(lines: bytes) -> bytes:
+    """Return only the lines that `strip_cache_tags` removes."""
+    return b"".join(found[0] for found in _TAGS_LINE.finditer(lines))
 
 
 def parse_cache_tags(lines: bytes) -> frozenset[str]:

@@ -580,6 +580,11 @@ class Plugin(Generic[C]):
     Cookies that carry the plugin's credentials. Set this in `start`. Accord removes them from
     requests that do not pass through this plugin; the plugin must remove them from the others.
     """
+    routing_cookies: tuple[str, ...] = ()
+    """
+    Cookies that select a backend and do not identify a user. Set this in `start`. Routes with a
+    cache treat them as if they were listed in `cache.ignore_cookies`.
+    """
     session_headers: tuple[str, ...] = ()
     """
     Response headers that carry a session ID. Set this in `start`. Responses with one of these

@@ -69,7 +69,7 @@ from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.null_client import NULL_CLIENT
+from lb.proxy.clients.null_client import NULL_CLIENT, AbsentClient
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
@@ -910,6 +910,8 @@ class Exchange(FilterExchange):
     # Early termination.
 
     def on_client_half_close(self) -> None:
+        if self.filters and self.filters[0].needs_response():
+            return  # Many backends would cancel the request. The client connection calls this again.
         if self._backend is not None and not self.client_half_closed:
             self._count_abandoned(monotonic())
             self.client_half_closed = True
@@ -923,6 +925,8 @@ class Exchange(FilterExchange):
         now = monotonic()
         if not self.client_half_closed:
             self._count_abandoned(now)
+        if self.filters and outcome == "client_closed" and self.filters[0].outlive_client():
+            return
         self._release_backend(outcome, now, reusable=False, fault=_NEUTRAL)
         self._finish(outcome, now)
 
@@ -1194,6 +1198,33 @@ class Exchange(FilterExchange):
         if self.client_info.host is None and head.fields.host != original_host:
             self.client_info = self.client_info.with_original_host(original_host)
 
+    def fork(self, head: RequestHead) -> FilterExchange:
+        client = self._absent_client()
+        fork = BackgroundExchange(
+            self.worker, self._route, self.upstream, client, self.client_info, head, monotonic()
+        )
+        fork.claimed, fork.request_id = self.plugin_headers, self.request_id
+        fork._key, fork._preferred, fork.excluded = self._key, self._preferred, self.excluded
+        return fork
+
+    def start_fork(self) -> None:
+        if self._state is not _DONE:
+            self.start(self._key, self._preferred, self.excluded, monotonic())
+
+    def detach_client(self) -> None:
+        self._client = self._absent_client()
+        for stage in self.filters[1:]:
+            stage.close()
+        self.set_filters(self.filters[0])
+
+    def _absent_client(self) -> AbsentClient:
+        client, upstream = self._client, self.upstream
+        version = "off" if upstream is None else upstream.policy.proxy_protocol
+        headers = (
+            {} if version == "off" else {version: client.proxy_header(version, self.client_info.address)}
+        )
+        return AbsentClient(client.listener, headers)
+
     def replace_body(self, data: bytes) -> None:
         """Replace the entire request body with `data`."""
         self._drop_body()
@@ -1210,3 +1241,18 @@ class Exchange(FilterExchange):
         if self._endpoint is not None:  # None for a local origin, or after a complete response.
             fault = self._classify_response(self._endpoint, now)
         self._release_backend("ok", now, reusable=False, fault=fault)
+
+
+class BackgroundExchange(Exchange):
+    """A request that no client sent. It appears in backend metrics, but not in the access log."""
+
+    __slots__ = ("claimed",)
+
+    claimed: tuple[str, ...]  # `plugin_headers` of the request that it was derived from
+
+    @property
+    def plugin_headers(self) -> tuple[str, ...]:
+        return self.claimed
+
+    def _count_and_log(self, outcome: str, now: float) -> None:
+        pass

@@ -21,9 +21,10 @@ from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.cache.cache import WorkerCache
+from lb.proxy.cache.cache import CacheView, WorkerCache
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
+from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
@@ -131,11 +132,23 @@ class LiveConfig:
             known = self._listeners.get(listener) or Listener(listener, ())
             chain = self.plugins.get_chain(known, route, upstream)
             files = self._static_roots.handler_for(listener, route)
-            cache = self.cache.lookup_for_route(route, upstream, chain) if route and upstream else None
+            view = self.cache_view(route, upstream, chain)
+            cache = None if view is None else view.try_serve
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
             context.accel_redirects = self._static_roots.redirects_for(listener, route)
             self._route_contexts[key] = context
         return context
+
+    def cache_view(self, route: Route | None, upstream: str, chain: PluginChain | None) -> CacheView | None:
+        """Return a route's view of the cache, or None if its responses are not cached."""
+        if route is None or not upstream:
+            return None
+        return self.cache.view_for_route(route, upstream, chain, self.plugins.routing_cookies)
+
+    def find_route(self, listener: str, route: str) -> tuple[Listener, Route] | None:
+        """Return the listener and the route with these names, or None if one does not exist."""
+        routes = [each for each in self._config.routes if each.name == route] if self._config else []
+        return (self._listeners[listener], routes[0]) if routes and listener in self._listeners else None
 
     # Applying config snapshots.
 
@@ -350,6 +363,7 @@ class LiveConfig:
 
     def close(self) -> None:
         """Stop plugins, close idle backend connections and flush the log. Serve nothing after."""
+        self.cache.background.stop()
         self.plugins.close()
         self._static_roots.close()
         for upstream in self.upstreams.values():
@@ -422,6 +436,9 @@ class LiveConfig:
                     exchange.on_force_drain()
                 elif exchange.uses_endpoint(soft_drained):
                     exchange.on_soft_drain()
+        for fetch in tuple(self.cache.background.exchanges):
+            if fetch.uses_endpoint(force_drained):
+                fetch.on_force_drain()
 
     def _labels_in_use(self) -> set[OwnerKey]:
         """
@@ -437,6 +454,7 @@ class LiveConfig:
         names.update(("plugin", name) for name in self.plugins.names)
         for client in self._clients:  # In-flight requests are counted under their original route.
             names.update(("route", exchange.route_name) for exchange in client.exchanges)
+        names.update(("route", fetch.route_name) for fetch in self.cache.background.exchanges)
         if self._config is not None:
             names.update(("route", each.name) for each in self._config.routes)
         return names

@@ -17,12 +17,15 @@ import socket
 import sys
 from collections import deque
 
+import orjson
+
 from lb.ipc import channel, child
 from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child import SupervisorLink
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTables
 from lb.proxy.cache.purges import PurgeScope
+from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import suppress_sni_errors
@@ -319,14 +322,12 @@ class Worker:
                 config, id_ = self._server.config, frame.fields.get("id")
                 body = config.top_clients_json() if id_ is None else config.requests_json(id_)
                 self._stream.send("told", body, number=frame.fields["number"])
-            case "kept":
+            case "cache":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"
                 number = frame.fields.pop("number")
-                entries = self._server.config.cache.describe_url(
-                    self._slot, self._loop.time(), **frame.fields
-                )
-                self._stream.send("told", entries, number=number)
+                result = explain_cache(self._server.worker, self._server.config, frame.fields)
+                self._stream.send("told", orjson.dumps([{"worker": self._slot, **result}]), number=number)
             case "purge":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"

@@ -132,6 +132,11 @@ FAMILIES: dict[str, MetricFamily] = {
         "fetch), revalidated (the backend returned 304), stale, miss, or pass (bypassed the "
         "cache).",
     ),
+    "lb_cache_background_fetches_total": _counter(
+        "route result",
+        "Cache fetches without a client, by result: started (to refresh a stale response, or after a "
+        "range or conditional request), or continued (after the client disconnected).",
+    ),
     "lb_cache_bytes": _gauge("", "Total size of cached responses."),
     "lb_cache_evicted_total": _counter("", "Cached responses evicted to free space."),
     # Listeners.

@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import PURGES
+from lb.registry.purges import TAGS_MAX
 
 
 def purge(office: AdminHarness, *words: str) -> Result:
@@ -32,6 +33,7 @@ def told(office: AdminHarness) -> list[list[str]]:
         (["--tag", "a"], [["a", "", "", ""]]),
         (["--tag", "a", "--tag", "b"], [["a", "", "", ""], ["b", "", "", ""]]),
         (["--tag", "a, b"], [["a", "", "", ""], ["b", "", "", ""]]),
+        (["--tag", "a b"], [["a b", "", "", ""], ["a", "", "", ""], ["b", "", "", ""]]),
         (["--host", "Shop.Example."], [["", "shop.example", "", ""]]),
         (["--path", "/a//b/"], [["", "", "/a/b", ""]]),
         (["--path", "=/"], [["", "", "=/", ""]]),
@@ -54,6 +56,7 @@ def test_workers_receive_the_purge(office: AdminHarness, words: list[str], rows:
         (["--path", "/shop?page=1"], "must not have a query"),
         (["--path", "~^/shop"], "must not be a regular expression"),
         (["--host", "https://shop.example/"], "shop.example"),
+        (["--tag", "product-*"], "is not a wildcard"),
         (["--tag", "é"], "ASCII characters"),
     ],
 )
@@ -72,6 +75,12 @@ def test_purge_that_cannot_match_is_rejected(office: AdminHarness, words: list[s
         ("shop.example", "/v1/status", ["", "shop.example", "=/v1/status", ""]),
         ("shop.example", "/.*", ["", "shop.example", "/", ""]),
         ("127.0.0.1", "/a/.*", ["", "", "/a", ""]),
+        ("shop.example", "/a/*", ["", "shop.example", "/a", ""]),
+        # These also match /a/post-2, so the whole directory is purged.
+        ("shop.example", "/a/post*", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/post.*", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/(x/y)/.*", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/x%7C/b/.*", ["", "shop.example", "/", ""]),
         # Absolute form, as sent to a proxy.
         ("shop.example", "http://shop.example/a", ["", "shop.example", "=/a", ""]),
     ],
@@ -82,6 +91,62 @@ def test_purge_method_on_a_page_url_is_supported(
     """WordPress, MediaWiki, Wagtail, Plone and others purge this way, as with Varnish."""
     assert ask(office, host, target) == 200
     assert told(office) == [row]
+
+
+@pytest.mark.parametrize(
+    ("headers", "rows"),
+    [
+        ({"xkey": "a b"}, [["a", "", "", ""], ["b", "", "", ""]]),
+        ({"xkey-softpurge": "a"}, [["a", "", "", ""]]),
+        ({"Surrogate-Key": "a", "Fastly-Soft-Purge": "1"}, [["a", "", "", ""]]),
+        ({"Cache-Tags": "node:1|node:2"}, [["node:1", "", "", ""], ["node:2", "", "", ""]]),
+        (
+            {"X-Magento-Tags-Pattern": "((^|,)p_1(,|$))|((^|,)p_2(,|$))"},
+            [["p_1", "", "", ""], ["p_2", "", "", ""]],
+        ),
+        ({"X-Magento-Tags-Pattern": ".*"}, [["", "", "/", ""]]),
+        ({"X-Purge-Method": "default"}, [["", "shop.example", "=/a/b", ""]]),
+        ({"X-Purge-Method": "regex"}, [["", "shop.example", "/a", ""]]),
+        ({"Traceparent": "1", "User-Agent": "b"}, [["", "shop.example", "=/a/b", ""]]),
+    ],
+)
+def test_purge_method_applies_its_headers(
+    office: AdminHarness, headers: dict[str, str], rows: list[list[str]]
+) -> None:
+    assert ask(office, "shop.example", "/a/b", **headers) == 200
+    assert told(office) == rows
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"X-Magento-Tags-Pattern": "cat_p"},
+        {"X-Cache-Tags": "(a|b)(,.+)?$"},
+        {"xkey": ""},
+        {"X-Purge-Regex": "^/a"},
+        {"X-Purge-Method": "other"},
+        {"X-Url": "/b"},
+        {"X-LiteSpeed-Purge": "*"},
+        {"xkey": "a", "X-Ban-Host": "b"},
+        {"xkey": " ".join(map(str, range(TAGS_MAX))) + " " + "x" * 300},
+    ],
+)
+def test_purge_method_with_an_unsupported_selection_is_rejected(
+    office: AdminHarness, headers: dict[str, str]
+) -> None:
+    assert ask(office, "shop.example", "/", **headers) >= 400
+    assert told(office) == []
+
+
+def test_purge_method_accepts_more_tags_than_one_command_holds(office: AdminHarness) -> None:
+    tags = [f"p{number}" for number in range(TAGS_MAX + 5)]
+    assert ask(office, "shop.example", "/", xkey=" ".join(tags), **{"Idempotency-Key": "k"}) == 200
+    assert [row[0] for row in told(office)] == tags
+
+
+def test_purge_method_addressed_to_the_admin_port_covers_all_hosts(office: AdminHarness) -> None:
+    assert ask(office, f"proxy.internal:{office.address.rpartition(':')[2]}", "/a") == 200
+    assert told(office) == [["", "", "=/a", ""]]
 
 
 def test_purge_from_a_browser_is_rejected(office: AdminHarness) -> None:

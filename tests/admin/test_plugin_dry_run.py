@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lb.admin.plugin_dry_run import run_request_hooks
+from lb.admin.plugin_dry_run import pop_request_changes, run_request_hooks
 from lb.config.load import load
 from lb.ipc.worker_config import build_worker_config
 
@@ -42,3 +42,23 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
         "maintenance": "returns 503",
     }
     assert (refused["name"], refused["at"], refused["status"]) == ("ip_filter", "route.a", 403)
+
+
+def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
+    path = tmp_path / "lb.toml"
+    path.write_text(CONFIG.replace('{ use = "maintenance" }', '{ use = "rewrite", strip_prefix = "/app" }'))
+    config = load(str(path), {}).config
+    uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
+    request = {"head": "GET /app/x", "client": "192.0.2.1", "scheme": "http"}
+    job = {
+        "uses": [(use.plugin, use.place, use.settings) for use in uses],
+        "code": config.plugins.code,
+        "request": request | dict.fromkeys(("listener", "route", "upstream"), ""),
+    }
+
+    results = list(run_request_hooks(job))
+    changes = pop_request_changes(results)
+
+    assert changes is not None
+    assert changes["target"] == "/x"
+    assert not any("changes" in each for each in results)

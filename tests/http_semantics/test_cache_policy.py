@@ -170,9 +170,9 @@ def test_request_that_only_a_backend_can_evaluate_bypasses_the_cache(field: str)
     assert asked(field) is None
 
 
-def test_conditional_and_range_requests_select_from_the_cache() -> None:
-    assert asked('If-None-Match: "1"') == CacheRequest(conditional=True)
-    assert asked("Range: bytes=0-1") == CacheRequest(conditional=True)
+def test_conditions_and_ranges_do_not_change_the_key() -> None:
+    assert asked('If-None-Match: "1"') == CacheRequest()
+    assert asked("Range: bytes=0-1") == CacheRequest()
 
 
 @pytest.mark.parametrize(

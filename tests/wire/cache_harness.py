@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from lb.model import PluginCode, PluginUse, Route, RouteCache
+from lb.model import PluginCode, PluginUse, Route, RouteCache, WorkerConfig
 from lb.plugin.loader import source_digest
 from wire.harness import Connection, Origin, Proxy, response, response_script, until
 
@@ -61,6 +61,22 @@ def age_cache(proxy: Proxy, seconds: float = 3600.0) -> None:
             kept.freshness = kept.freshness._replace(age=kept.freshness.age + seconds)
 
 
+def background_count(proxy: Proxy) -> int:
+    """Return the number of background fetches in progress."""
+    return int(proxy.call(lambda: len(proxy.server.config.cache.background.exchanges)))
+
+
+def await_background(proxy: Proxy) -> None:
+    """Wait until all background fetches have ended."""
+    until(lambda: not background_count(proxy), "the end of the background fetches")
+
+
+def disconnect(sock: socket.socket) -> None:
+    """Close a connection with RST."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1" + bytes(7))
+    sock.close()
+
+
 @contextmanager
 def coalesced_requests(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
     """Send `size` identical requests; all but the first wait for the first one's fetch."""
@@ -80,8 +96,8 @@ def coalesced_requests(proxy: Proxy, size: int = 10) -> Iterator[list[socket.soc
         yield socks
 
 
-def install_bundled(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
-    """Apply a bundled plugin to all requests."""
+def install_bundled(proxy: Proxy, name: str, settings: dict[str, Any]) -> WorkerConfig:
+    """Apply a bundled plugin to all requests, and return the new config."""
     source = (PLUGINS / f"{name}.py").read_bytes()
     digest = source_digest(source)
     plans = replace(
@@ -90,3 +106,4 @@ def install_bundled(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
         code=(PluginCode(name, digest, f"{name}.py", name),),
     )
     proxy.call(lambda: proxy.server.config.install(plans, None, None, None, None, {digest: source}))
+    return plans

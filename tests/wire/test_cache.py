@@ -12,6 +12,7 @@ import pytest
 
 from http2.harness import connect
 from lb.model import RouteCache
+from lb.proxy.cache import background
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import (
     MINUTE,
@@ -182,7 +183,8 @@ def test_long_polls_are_not_coalesced() -> None:
         assert [read_response(sock)[1] for sock in socks] == [b"news"] * 3
 
 
-def test_waiter_takes_over_the_fetch_if_the_leader_disconnects() -> None:
+def test_waiter_takes_over_if_the_fetch_cannot_outlive_its_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background, "ABANDONED_FETCHES_MAX", 0)
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -342,8 +344,8 @@ def test_purge_also_invalidates_in_flight_fetches() -> None:
         assert len(origin.requests) == 3
 
 
-def test_stale_response_is_served_only_during_a_fetch_or_failure() -> None:
-    route = replace(ROUTE, cache=RouteCache(stale=600.0))
+def test_stale_if_error_does_not_apply_while_the_backend_works() -> None:
+    route = replace(ROUTE, cache=RouteCache(stale_if_error=600.0))
     with caching(counting_script(MINUTE), route) as (proxy, _):
         assert body(ask(proxy)) == b"1"
         assert body(ask(proxy, "/", "Cookie: a=b")) == b"2"  # This response is not shared.
@@ -351,8 +353,11 @@ def test_stale_response_is_served_only_during_a_fetch_or_failure() -> None:
         assert body(ask(proxy)) == b"3"
 
 
+@pytest.mark.parametrize("settings", [RouteCache(stale=600.0), RouteCache(stale_if_error=600.0)])
 @pytest.mark.parametrize("how", ["answers 503", "closes"])
-def test_stale_response_covers_backend_failure_for_the_configured_time(how: str) -> None:
+def test_stale_response_covers_backend_failure_for_the_configured_time(
+    how: str, settings: RouteCache
+) -> None:
     fails = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
@@ -364,7 +369,7 @@ def test_stale_response_covers_backend_failure_for_the_configured_time(how: str)
             else:
                 connection.send(response(b"bad", MINUTE, status=b"503 Down"))
 
-    route = replace(ROUTE, cache=RouteCache(stale=600.0))
+    route = replace(ROUTE, cache=settings)
     with caching(script, route) as (proxy, _):
         ask(proxy)
         fails.set()

@@ -11,6 +11,7 @@ from itertools import count
 import pytest
 
 from lb.proxy.bodies.filters import FilterExchange
+from lb.proxy.cache import background
 from lb.proxy.cache.coalescing import WAITS_MAX
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests
@@ -35,7 +36,7 @@ def prolong_fetches(proxy: Proxy, seconds: float) -> None:
                 assert isinstance(exchange, FilterExchange)
                 for stage in exchange.filters:
                     stage._fetched_at -= seconds  # type: ignore[attr-defined]
-                    if (kept := stage._kept) is not None:  # type: ignore[attr-defined]
+                    if (kept := stage._entry) is not None:  # type: ignore[attr-defined]
                         kept.fetched_at -= seconds
 
     proxy.call(backdate)
@@ -120,7 +121,8 @@ def test_waiters_that_cannot_share_a_response_go_concurrently(first: bytes, lead
 
 
 @pytest.mark.parametrize("how", ["purged", "leader leaves"])
-def test_a_request_waits_for_a_limited_number_of_fetches(how: str) -> None:
+def test_a_request_waits_for_a_limited_number_of_fetches(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background, "ABANDONED_FETCHES_MAX", 0)
     go, size = [threading.Event() for _ in range(WAITS_MAX)], 6
     together = threading.Barrier(size - WAITS_MAX)
 

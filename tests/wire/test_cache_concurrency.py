@@ -10,11 +10,11 @@ from random import Random
 import pytest
 
 from lb.model import RouteCache
-from wire.cache_harness import MINUTE, ROUTE, body, caching
+from wire.cache_harness import MINUTE, ROUTE, age_cache, background_count, body, caching
 from wire.harness import DEADLINE_S, Connection, Proxy, read_all, response, until
 
 SAID = b"max-age=0", b"max-age=60", b"public, max-age=60", b"private", b"s-maxage=1"
-FIELDS = "", "", "Cookie: a=b\r\n", "Range: bytes=5-\r\n", "X-Leaves: 1\r\n"
+FIELDS = "", "", "Cookie: a=b\r\n", "Range: bytes=5-\r\n", "X-Leaves: 1\r\n", 'If-None-Match: "1"\r\n'
 
 
 def moody(seed: int) -> Callable[[Connection, int], None]:
@@ -45,6 +45,8 @@ def visit(proxy: Proxy, rng: Random, strange: list[bytes]) -> None:
     """Request pages, sometimes slowly or partly, and collect bytes of other pages in `strange`."""
     for _ in range(15):
         page, fields = rng.randrange(1, 4), rng.choice(FIELDS)
+        if rng.randrange(4) == 0:
+            proxy.call(lambda: age_cache(proxy, 61.0))
         method = rng.choice(["GET", "GET", "GET", "GET", "HEAD", "DELETE"])
         with proxy.connect_slowly() if rng.randrange(3) == 0 else proxy.connect() as sock:
             head = f"{method} /{page} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{fields}\r\n"
@@ -57,7 +59,7 @@ def visit(proxy: Proxy, rng: Random, strange: list[bytes]) -> None:
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_responses_are_never_mixed_up_and_nothing_leaks(seed: int) -> None:
-    route = replace(ROUTE, cache=RouteCache(stale=5.0))
+    route = replace(ROUTE, cache=RouteCache(stale=100.0))
     strange: list[bytes] = []
     with caching(moody(seed), route, memory=1_000_000, narrow=True) as (proxy, _):
         visitors = [
@@ -68,7 +70,7 @@ def test_responses_are_never_mixed_up_and_nothing_leaks(seed: int) -> None:
             each.start()
         for each in visitors:
             each.join(DEADLINE_S)
-        until(lambda: not (proxy.clients or proxy.running), "the end of all")
+        until(lambda: not (proxy.clients or background_count(proxy) or proxy.running), "the end of all")
 
         store = proxy.server.config.cache.store
         places = tuple(store.slots.values())

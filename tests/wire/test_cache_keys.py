@@ -13,9 +13,9 @@ from h2.connection import H2Connection
 from h2.events import Event, RequestReceived
 
 from http2.harness import connect, h2_script
-from lb.model import Upstream
+from lb.model import RouteCache, Upstream
 from lb.net.tls import HTTP2
-from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script
+from wire.cache_harness import MINUTE, ROUTE, age_cache, ask, await_background, body, caching, counting_script
 from wire.harness import LISTENER, Connection, Proxy, response
 from wire.plugin_harness import install
 
@@ -31,6 +31,8 @@ FAMILIES = {
     "accept-encoding": ["Accept-Encoding: gzip", "Accept-Encoding: identity, gzip;q=0",
                         "Accept-Encoding: identity", "Accept-Encoding: gzip, br",
                         "Accept-Encoding: br, gzip", "Connection: Accept-Encoding"],
+    "cookie": ["Cookie: _ga=1", "Cookie: _ga=2; a=1", "Cookie: a=1", "Cookie: a=2; _ga_X=1",
+               "Cookie: _gb=1", 'Cookie: a="1; _ga=1"', "Cookie: _ga=1, a=1", "Connection: Cookie"],
     "via": ["Via: 1.1 one", "Via: 1.1 two", "Connection: Via"],
     "te": ["TE: trailers", "Connection: TE"],
     "max-forwards": ["Max-Forwards: 3", "Max-Forwards: 4"],
@@ -40,6 +42,7 @@ FAMILIES = {
     "x-forwarded-proto": ["X-Forwarded-Proto: https", "X-Forwarded-Proto: ws"],
     "x-forwarded-port": ["X-Forwarded-Port: 1", "Connection: X-Forwarded-Port"],
 }  # fmt: skip
+CONTROL = b"s-maxage=600, stale-while-revalidate=9999999"
 REWRITES = """
     def on_request(self, req):
         if value := req.headers.get("x-set"):
@@ -66,14 +69,14 @@ def http1_backend(connection: Connection, _: int) -> None:
     while (request := connection.request()) is not None:
         first, *lines = request.strip().split(b"\r\n")
         vary, text = render(first.split()[1], [line.partition(b":")[::2] for line in lines])
-        connection.send(response(text, b"Cache-Control: public, max-age=600", b"Vary: " + vary))
+        connection.send(response(text, b"Cache-Control: " + CONTROL, b"Vary: " + vary))
 
 
 def http2_backend(h2: H2Connection, event: Event, *_: object) -> None:
     if isinstance(event, RequestReceived):
         headers = [(b"host" if n == b":authority" else n, v) for n, v in event.headers]
         vary, text = render(dict(headers)[b":path"], headers)
-        fields = [(b":status", b"200"), (b"cache-control", b"s-maxage=600"), (b"vary", vary)]
+        fields = [(b":status", b"200"), (b"cache-control", CONTROL), (b"vary", vary)]
         h2.send_headers(event.stream_id, [*fields, (b"content-length", b"%d" % len(text))])
         h2.send_data(event.stream_id, text, end_stream=True)
 
@@ -104,17 +107,25 @@ def fetch(proxy: Proxy, path: str, lines: list[str], *, http2: bool) -> tuple[by
 def test_a_hit_is_what_the_backend_would_have_returned(
     upstream: Upstream, trusted: bool, plugin: bool
 ) -> None:
-    """Requests share a URL at random. Each hit is compared with a miss for an unused URL."""
+    """
+    Requests share a URL at random. Each hit is compared with a miss for an unused URL.
+
+    Entries expire now and then, so some of the hits come from background fetches.
+    """
+    route = replace(ROUTE, cache=RouteCache(ignore_cookies=("_ga*",)))
     rng, numbers, hits = Random(1), count(), 0
     listener = replace(LISTENER, trusted_proxies=("127.0.0.0/8",) if trusted else ())
     script = h2_script(http2_backend) if upstream.protocol == HTTP2 else http1_backend
-    with caching(script, memory=10**7, upstream=upstream, listener=listener) as (proxy, _):
+    with caching(script, route, memory=10**7, upstream=upstream, listener=listener) as (proxy, _):
         if plugin:
             install(proxy, {"rewrites": REWRITES})
         for name, choices in FAMILIES.items():
             for _ in range(4 * len(choices)):
                 lines = rng.sample(choices, rng.randint(0, min(2, len(choices))))
                 http2 = rng.randrange(4) == 0
+                if rng.randrange(8) == 0:
+                    await_background(proxy)
+                    proxy.call(lambda: age_cache(proxy))
                 text, hit = fetch(proxy, f"/{name}/shared", lines, http2=http2)
                 if hit:
                     hits += 1

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 
 import pytest
 
 from lb.proxy.cache.purges import PurgeScope
-from wire.cache_harness import MINUTE, ask, body, caching, counting_script
-from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
+from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script
+from wire.harness import DEADLINE_S, LISTENER, Connection, Proxy, read_response, response, until
+from wire.plugin_harness import install
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 
@@ -40,6 +42,59 @@ def test_host_purge_ignores_case_port_and_trailing_dot(host: str) -> None:
         assert body(ask(proxy, host=host)) == body(ask(proxy, host=host)) == b"1"
         purge(proxy, host="*.example")
         assert body(ask(proxy, host=host)) == b"2"
+
+
+@pytest.mark.parametrize(
+    ("page", "pattern"),
+    [
+        ("/wiki/A_(b)", "=/wiki/A_%28b%29"),
+        ("/wiki/A%27s", "=/wiki/A's"),
+        ("/a%2cb%3A/c", "/a,b:"),
+        ("/a/b", "=/a%2Fb"),
+        ("/a[1]|", "=/a%5B1%5D%7C"),
+    ],
+)
+def test_path_purge_covers_other_spellings(page: str, pattern: str) -> None:
+    with caching(counting_script(MINUTE)) as (proxy, _):
+        assert [body(ask(proxy, path)) for path in (page, page, "/a,b:c")] == [b"1", b"1", b"2"]
+        purge(proxy, path=pattern)
+        assert [body(ask(proxy, path)) for path in (page, "/a,b:c")] == [b"3", b"2"]
+
+
+def test_purge_by_the_url_that_the_backend_knows() -> None:
+    hooks = """
+    def on_request(self, req):
+        req.rewrite("/page")
+        req.set_host("inner.example")
+    """
+    with caching(counting_script(MINUTE)) as (proxy, _):
+        install(proxy, {"rewrites": hooks})
+        assert body(ask(proxy, "/app/page")) == body(ask(proxy, "/app/page")) == b"1"
+        purge(proxy, host="inner.example", path="=/page")
+        assert body(ask(proxy, "/app/page")) == b"2"
+
+
+def test_only_a_trusted_proxy_receives_tags() -> None:
+    tags = b"\r\nSurrogate-Key: a b\r\nCache-Tag: c\r\n"
+
+    def script(connection: Connection, _: int) -> None:
+        while (request := connection.request()) is not None:
+            if b"If-None-Match" in request:
+                connection.send(b"HTTP/1.1 304 Not Modified\r\n\r\n")
+            else:
+                control = b"Cache-Control: no-cache" if b"/pass" in request else MINUTE
+                connection.send(response(b"x", control, b"ETag: 1", tags.strip()))
+
+    with caching(script, listener=replace(LISTENER, trusted_proxies=("127.0.0.0/8",))) as (proxy, _):
+        responses = [ask(proxy), ask(proxy), ask(proxy, "/pass")]
+        age_cache(proxy)
+        responses += [ask(proxy), ask(proxy)]  # The 304 does not repeat the tags.
+        assert [each.count(tags) for each in responses] == [1] * 5
+        proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, trusted_proxies=()),)))
+        hit = ask(proxy)
+        assert b"; hit;" in hit
+        assert b"Surrogate-Key" not in hit
+        assert b"Cache-Tag" not in hit
 
 
 def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:

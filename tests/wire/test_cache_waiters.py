@@ -117,9 +117,10 @@ def test_partial_response_with_a_new_etag_invalidates_the_entry() -> None:
     with caching(script) as (proxy, _):
         ask(proxy)
         age_cache(proxy)
+        [outdated] = proxy.server.config.cache.store._order
         assert body(ask(proxy, "/", "Range: bytes=0-0")) == b"n"
         [place] = proxy.server.config.cache.store.slots.values()
-        assert place.entries == []
+        assert outdated not in place.entries
 
 
 def test_hit_replaced_by_a_plugin_releases_the_entry() -> None:

@@ -61,6 +61,14 @@ class ResponseFilter:
     def send_websocket_close(self) -> None:
         """Notify the backend that a tunnel is being closed."""
 
+    def needs_response(self) -> bool:
+        """Whether this stage, as the first one, needs the response even if the client has gone."""
+        return False
+
+    def outlive_client(self) -> bool:
+        """Handle the client's disconnect. Return True if the request continues without it."""
+        return False
+
     # Backpressure from the client. The last stage is called first.
 
     def pause(self) -> bool:
@@ -197,6 +205,22 @@ class FilterExchange(QueuedExchange):
     @abstractmethod
     def has_body_or_upgrade(self) -> bool:
         """Whether the request has a body or asks for a protocol upgrade."""
+
+    @abstractmethod
+    def fork(self, head: RequestHead) -> FilterExchange:
+        """
+        Return a request without a client that forwards `head` along the same route.
+
+        It runs no plugins and is not logged. Call `start_fork` on it to send it.
+        """
+
+    @abstractmethod
+    def start_fork(self) -> None:
+        """Send a request that `fork` returned, unless it has already ended."""
+
+    @abstractmethod
+    def detach_client(self) -> None:
+        """Continue without the client, the plugins' response hooks and all stages but the first."""
 
     @abstractmethod
     def replace_request_head(self, head: RequestHead) -> None:

@@ -7,26 +7,36 @@ cached response. Every `now` argument is monotonic time in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-import orjson
-
-from lb.http.cache_policy import CacheDefaults, CacheRequest, IdentityKey, parse_cache_request, variant_key
+from lb.http.cache_ignore import IgnoredNames
+from lb.http.cache_policy import (
+    CacheDefaults,
+    CacheRequest,
+    IdentityKey,
+    parse_cache_request,
+    strip_conditionals,
+    variant_key,
+)
+from lb.http.conditional import strip_range_headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
 from lb.http.paths import normalise_path
 from lb.http.routing import normalise_host
+from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Table
 from lb.proxy.bodies.filters import FilterExchange
+from lb.proxy.cache.background import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
-from lb.proxy.cache.fill import CacheFill, WriteInvalidator
+from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
-from lb.proxy.route_context import CacheHook
+from lb.support.json_types import JsonDict
 from lb.telemetry.local_counters import SlotCache
 
 if TYPE_CHECKING:
@@ -41,6 +51,31 @@ SAFE_METHODS: Final = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 # These do not identify a user.
 TRACING_HEADERS: Final = frozenset({"traceparent", "tracestate", "x-request-id"})
 _LAST_WRITE_KEY: Final = b"any"  # table key for the time of the most recent write
+
+
+class MissAction(Enum):
+    """What happens to a request for which the cache has no fresh response."""
+
+    PASS = 1  # Forward it, and do not store the response.
+    SERVE_STALE = 2
+    REFRESH = 3  # Serve the stale response, and revalidate it in the background.
+    WAIT = 4  # Wait for another request's fetch.
+    SHARED_FETCH = 5  # Forward it, and let other requests wait for it.
+    OWN_FETCH = 6  # Forward it without waiters, because the response is probably not cacheable.
+
+
+# The cache status that each action leads to, and a description for `lb explain`.
+_EXPLANATIONS: Final = {
+    MissAction.PASS: ("pass", "no fresh response is cached, and a HEAD request does not fill the cache"),
+    MissAction.SERVE_STALE: (
+        "stale",
+        "the cached response is being refreshed, or the backend has just failed",
+    ),
+    MissAction.REFRESH: ("stale", "the expired response is served, and refreshed in the background"),
+    MissAction.WAIT: ("collapsed", "the request waits for a fetch that is in progress"),
+    MissAction.SHARED_FETCH: ("miss", ""),
+    MissAction.OWN_FETCH: ("miss", ""),
+}
 
 
 class WriteTimes:
@@ -77,6 +112,7 @@ class WorkerCache:
         self, meters: MetricsWriter, purges: PurgeLog, table: Callable[[str], Table], workers: int
     ) -> None:
         self.store = CacheStore()
+        self.background = BackgroundFetches()
         self._meters = meters
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
@@ -88,6 +124,10 @@ class WorkerCache:
     def set_memory_limit(self, memory: int) -> None:
         """Limit the cache to this worker's share of `memory`, the instance's total in bytes."""
         self.store.set_limit(memory // self._workers)
+        if memory:
+            self.background.enabled = True
+        else:
+            self.background.stop()
 
     def on_tick(self, now: float) -> None:
         """Update the cache metrics."""
@@ -96,16 +136,16 @@ class WorkerCache:
         view[self._evicted] += store.evicted
         store.evicted = 0
 
-    def lookup_for_route(self, route: Route, upstream: str, chain: PluginChain | None) -> CacheHook | None:
-        """Return the cache lookup function for a route, or None if the route has no cache."""
+    def view_for_route(
+        self, route: Route, upstream: str, chain: PluginChain | None, routing_cookies: Collection[str]
+    ) -> CacheView | None:
+        """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
             return None
-        found = CacheView(self, self._meters, route.name, upstream, route.cache)
+        view = CacheView(self, self._meters, route.name, upstream, route.cache, routing_cookies)
         plugins = chain.plugins if chain is not None else ()
-        found.session_headers = [
-            name.encode() for loaded in plugins for name in loaded.plugin.session_headers
-        ]
-        return found.try_serve
+        view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
+        return view
 
     def parse_request(self, received: bytes, forwarded: bytes) -> CacheRequest | None:
         """
@@ -129,45 +169,51 @@ class WorkerCache:
         purge_seq, last = self.purges.sequence, self.writes.last
         if entry.purge_seq == purge_seq and entry.last_write == last:
             return True
-        route, _, _, host, target, *_ = entry.slot.key
-        path = normalise_path(target.partition(b"?")[0].decode("latin-1"))
-        if self.purges.is_purged(
-            entry.purge_seq, entry.tags, normalise_host(host), path, route
-        ) or self.writes.written_since(entry.fetched_at, host, target):
+        key = entry.slot.key
+        if self._is_purged(entry) or self.writes.written_since(entry.fetched_at, key[3], key[4]):
             self.store.remove(entry)
             return False
         entry.purge_seq, entry.last_write = purge_seq, last
         return True
 
-    def describe_url(self, worker: int, now: float, route: str, host: str, target: str) -> bytes:
-        """Return JSON that describes a URL's cache entries, and why its response was not cached."""
-        found = [
-            slot
-            for key, slot in self.store.slots.items()
-            if (key[0], key[4]) == (route, target.encode("latin-1", "replace"))
-            and normalise_host(key[3]) == host
-        ]
-        entry = [
-            {"status": each.status, "age_s": int(now - each.fetched_at + each.freshness.age),
-             "left_s": int(each.ttl(now)), "bytes": len(each.body)}
-            for slot in found for each in tuple(slot.entries) if self.check_valid(each)
-        ]  # fmt: skip
-        reasons = sorted({slot.reason for slot in found} - {""})
-        return orjson.dumps([{"worker": worker, "kept": entry, "reason": reasons}])
+    def _is_purged(self, entry: CacheEntry) -> bool:
+        """Whether a purge covers the URL that the client requested, or the one that the backend got."""
+        if entry.purge_seq == self.purges.sequence:
+            return False
+        route, _, _, host, target, forwarded, _, _ = entry.slot.key
+        for url_host, url_target in ((host, target), forwarded) if forwarded else ((host, target),):
+            path = normalise_path(url_target.partition(b"?")[0].decode("latin-1"))
+            if self.purges.is_purged(
+                entry.purge_seq, entry.tags, normalise_host(url_host or host), path, route
+            ):
+                return True
+        return False
 
 
 class CacheView:
     """The cache as used by one route for one upstream, with that route's settings."""
 
     def __init__(
-        self, cache: WorkerCache, meters: MetricsWriter, route: str, upstream: str, settings: Settings
+        self,
+        cache: WorkerCache,
+        meters: MetricsWriter,
+        route: str,
+        upstream: str,
+        settings: Settings,
+        routing_cookies: Collection[str],
     ) -> None:
         self.shared = cache
         self._view = meters.view
         self._counters: SlotCache[str] = SlotCache(
             lambda result: meters.counter("lb_cache_requests_total", route=route, result=result)
         )
-        self.defaults = CacheDefaults(settings.default_ttl, settings.stale)
+        self._background_counters: SlotCache[str] = SlotCache(
+            lambda result: meters.counter("lb_cache_background_fetches_total", route=route, result=result)
+        )
+        self.defaults = CacheDefaults(settings.default_ttl, settings.stale, settings.stale_if_error)
+        cookies = (*settings.ignore_cookies, *routing_cookies)
+        self._ignored_cookies = IgnoredNames(cookies) if cookies else None
+        self._ignored_query = IgnoredNames(settings.ignore_query) if settings.ignore_query else None
         self.body_max = settings.body_max
         self.session_headers: list[bytes] = []  # response headers that make a response private
         self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
@@ -176,18 +222,84 @@ class CacheView:
 
     def try_serve(self, exchange: FilterExchange, now: float) -> bool:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
-        head = exchange.forwarded_head()
-        request = self.shared.parse_request(exchange.head.fields.block, head.fields.forwarded)
-        if request is None or head.method not in (b"GET", b"HEAD") or exchange.has_body_or_upgrade:
-            if head.method not in SAFE_METHODS:
+        found = self._look_up(exchange)
+        if found is None:
+            if exchange.outgoing_head.method not in SAFE_METHODS:
                 exchange.prepend_filter(WriteInvalidator(self, exchange))
             self.record_status(exchange, "pass")
             return False
+        key, identity, entry = found
+        # A slow response can be stale on arrival. It still serves the requests that waited.
+        if entry is not None and (
+            entry.ttl(now) > 0 or (exchange.cache and entry.stored_at >= exchange.first_miss_at)
+        ):
+            self._serve_entry(exchange, entry, "collapsed" if exchange.cache else "hit")
+            return True
+        return self._handle_miss(exchange, key, identity, entry, now)
+
+    def explain(self, exchange: FilterExchange, now: float) -> JsonDict:
+        """Describe what `try_serve` would do with a request, without serving or fetching anything."""
+        found = self._look_up(exchange)
+        if found is None:
+            reason = "the request's method or headers bypass the cache"
+            return {"result": "pass", "detail": reason, "entry": None, "reason": ""}
+        key, identity, entry = found
+        slot = self.shared.store.slots.get(key) or CacheSlot(key)
+        result, detail = "hit", "the cached response is fresh"
+        if entry is None or entry.ttl(now) <= 0:
+            variant = _fetch_variant(slot, identity, exchange.forwarded_header_lines())
+            action = self._decide_miss(exchange, slot, slot.fetches.get(variant), identity, entry, now)
+            result, detail = _EXPLANATIONS[action]
+            if result == "miss":
+                detail = self._miss_detail(slot, identity, entry)
+        described = None
+        if entry is not None:
+            age_s = int(now - entry.fetched_at + entry.freshness.age)
+            described = {
+                "status": entry.status,
+                "age_s": age_s,
+                "ttl_s": int(entry.ttl(now)),
+                "bytes": len(entry.body),
+            }
+        return {"result": result, "detail": detail, "entry": described, "reason": slot.reason}
+
+    def _miss_detail(self, slot: CacheSlot, identity: IdentityKey, stale: CacheEntry | None) -> str:
+        """Say why none of a key's entries serves a request."""
+        if stale is not None:
+            return "the cached response has expired, and the request waits for the backend"
+        entries = [each for each in tuple(slot.entries) if self.shared.check_valid(each)]
+        if not entries:
+            return "no response is cached for this request"
+        allowed = [each for each in entries if each.allows_identity(identity)]
+        if allowed:
+            names = b", ".join(allowed[-1].vary).decode("latin-1")
+            return f"the cached responses are for other values of {names}"
+        if identity is None:
+            return "the request has a cookie or credentials, and the cached response is not public"
+        return "the cached responses are for other values of the headers that plugins set"
+
+    def _look_up(self, exchange: FilterExchange) -> tuple[CacheKey, IdentityKey, CacheEntry | None] | None:
+        """
+        Return a request's key, its identity, and the matching entry, which may be stale.
+
+        Return None if the request bypasses the cache. Ignored cookies and query parameters are
+        removed from the request first, so the key describes what the backend would get.
+        """
+        method = exchange.outgoing_head.method
+        if method not in (b"GET", b"HEAD") or exchange.has_body_or_upgrade:
+            return None
+        received, target = exchange.head.fields.block, exchange.target
+        if self._ignored_cookies is not None or self._ignored_query is not None:
+            received, target = self._remove_ignored(exchange)
+        head = exchange.forwarded_head()
+        request = self.shared.parse_request(received, head.fields.forwarded)
+        if request is None:
+            return None
         info = exchange.client_info
         host, sent_host = info.host or head.fields.host or b"", exchange.forwarded_host()
-        unchanged = sent_host == host and head.target == exchange.target
+        unchanged = sent_host == host and head.target == target
         key = (
-            self._route, self._upstream, info.proto, host, exchange.target,
+            self._route, self._upstream, info.proto, host, target,
             None if unchanged else (sent_host, head.target),
             request.key_headers, request.has_origin,
         )  # fmt: skip
@@ -196,14 +308,25 @@ class CacheView:
         entry = None
         if slot is not None:
             entry = slot.find_variant(identity, exchange.forwarded_header_lines() if slot.varies else b"")
-        if entry is not None and self.shared.check_valid(entry):
-            # A slow response can be stale on arrival. It still serves the requests that waited.
-            if entry.ttl(now) > 0 or (exchange.cache and entry.stored_at >= exchange.first_miss_at):
-                self._serve_entry(exchange, entry, "collapsed" if exchange.cache else "hit")
-                return True
-        else:
-            entry = None
-        return self._handle_miss(exchange, key, identity, request, entry, now)
+            if entry is not None and not self.shared.check_valid(entry):
+                entry = None
+        return key, identity, entry
+
+    def _remove_ignored(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
+        """Strip the forwarded request. Return the received headers and target, stripped likewise."""
+        head, received, cookies = exchange.outgoing_head, exchange.head.fields.block, self._ignored_cookies
+        lines, target = head.fields.forwarded, self.key_target(head.target)
+        if cookies is not None:
+            received, lines = cookies.remove_cookies(received), cookies.remove_cookies(lines)
+        if lines is not head.fields.forwarded or target is not head.target:
+            head = with_headers(head, lines)
+            head.target = target
+            exchange.replace_request_head(head)
+        return received, self.key_target(exchange.target)
+
+    def key_target(self, target: bytes) -> bytes:
+        """Return a request target without the ignored query parameters."""
+        return target if self._ignored_query is None else self._ignored_query.remove_parameters(target)
 
     def record_status(self, exchange: FilterExchange, result: str) -> None:
         """Record the request's cache status, such as "hit", for the access log and metrics."""
@@ -218,12 +341,42 @@ class CacheView:
             entry if len(entry.body) <= CHUNK_BYTES else CachedBodyStream(entry, self.shared.store)
         )
 
+    def _decide_miss(
+        self,
+        exchange: FilterExchange,
+        slot: CacheSlot,
+        fetch: PendingFetch | None,
+        identity: IdentityKey,
+        stale: CacheEntry | None,
+        now: float,
+    ) -> MissAction:
+        """Decide on a request without a fresh entry. `fetch` is in progress for the same variant."""
+        # Long polls and event streams are never coalesced: each must reach the backend.
+        long_poll = is_long_poll(exchange.head)
+        passes = now < (slot.personal_pass_until if identity is None else slot.pass_until)
+        if stale is not None:
+            if now < slot.failed_until and stale.is_usable_on_error(now):
+                return MissAction.SERVE_STALE
+            # If the last request with credentials got a private response, this one may get one too.
+            if stale.is_usable_while_revalidating(now) and not (passes and identity is None):
+                if fetch is not None:
+                    return MissAction.SERVE_STALE
+                if not long_poll and self._may_background(exchange, abandoned=False):
+                    return MissAction.REFRESH
+        if exchange.outgoing_head.method != b"GET":
+            return MissAction.PASS
+        if passes or long_poll or (identity is None and not slot.public):
+            return MissAction.OWN_FETCH
+        may_wait = not exchange.cache or (
+            exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
+        )
+        return MissAction.WAIT if fetch is not None and may_wait else MissAction.SHARED_FETCH
+
     def _handle_miss(
         self,
         exchange: FilterExchange,
         key: CacheKey,
         identity: IdentityKey,
-        request: CacheRequest,
         stale: CacheEntry | None,
         now: float,
     ) -> bool:
@@ -233,45 +386,63 @@ class CacheView:
         Return True if the request is served stale or waits for another request's fetch. Return
         False if it must go to a backend, in which case other requests may wait for it.
         """
-        if exchange.outgoing_head.method != b"GET":
+        slot, lines = self.shared.store.get_slot(key), exchange.forwarded_header_lines()
+        variant = _fetch_variant(slot, identity, lines)
+        fetch = slot.fetches.get(variant)
+        action = self._decide_miss(exchange, slot, fetch, identity, stale, now)
+        if action is MissAction.PASS:
+            self.shared.store.release_slot(slot)
             self.record_status(exchange, "pass")
             return False
-        slot = self.shared.store.get_slot(key)
-        # Long polls and event streams are never coalesced: each must reach the backend.
-        until = slot.personal_pass_until if identity is None else slot.pass_until
-        personal = identity is None and not slot.public
-        uncoalesced = now < until or personal or is_long_poll(exchange.head)
-        lines = exchange.forwarded_header_lines()
-        values = variant_key(slot.vary, lines)
-        if not slot.public:  # Private responses are coalesced only for the same identity.
-            values = (b"\0" if identity is None else identity, *values)
-        fetch = slot.fetches.get(values)
-        if stale is not None:
-            failed = now < slot.failed_until
-            grace_s = (
-                stale.freshness.stale_if_error
-                if failed
-                else stale.freshness.stale_while_revalidate
-                if fetch
-                else 0.0
-            )
-            if stale.ttl(now) + grace_s > 0:
-                self._serve_entry(exchange, stale, "stale")
-                return True
+        if stale is not None and action in (MissAction.SERVE_STALE, MissAction.REFRESH):
+            if action is MissAction.REFRESH and self.admit_background(exchange, abandoned=False):
+                fetch = slot.fetches[variant] = PendingFetch(variant)
+                self.fetch_in_background(exchange, slot, fetch, identity, stale)
+            self._serve_entry(exchange, stale, "stale")
+            return True
         if not exchange.cache:
             exchange.first_miss_at, exchange.coalesced_waits = now, 0
-        may_wait = exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
-        if fetch is not None and not uncoalesced and may_wait:
+        if fetch is not None and action is MissAction.WAIT:
             exchange.cache = "collapsed"
             exchange.coalesced_waits += 1
             exchange.serve_locally(Waiter(exchange, fetch, identity, lines))
             return True
         fetch = None
-        if not uncoalesced and (stale is not None or not request.conditional):
-            fetch = slot.fetches[values] = PendingFetch(values)
+        if action is MissAction.SHARED_FETCH:
+            fetch = slot.fetches[variant] = PendingFetch(variant)
         exchange.cache = "miss"
         exchange.prepend_filter(CacheFill(self, exchange, slot, fetch, identity, stale, now))
         return False
+
+    def _may_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
+        # NTLM and Negotiate authenticate a backend connection, which belongs to its client.
+        is_pinned = exchange.has_connection_auth or bool(exchange.outgoing_head.fields.auth_scheme)
+        return not is_pinned and self.shared.background.has_room(abandoned=abandoned)
+
+    def admit_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
+        """Return whether a request may cause a background fetch, and count the fetch if so."""
+        if not self._may_background(exchange, abandoned=abandoned):
+            return False
+        self._view[self._background_counters["continued" if abandoned else "started"]] += 1
+        return True
+
+    def fetch_in_background(
+        self,
+        exchange: FilterExchange,
+        slot: CacheSlot,
+        fetch: PendingFetch | None,
+        identity: IdentityKey,
+        stale: CacheEntry | None,
+    ) -> None:
+        """Repeat a request as a GET for the full response. Call `admit_background` first."""
+        head = exchange.outgoing_head
+        head = with_headers(head, strip_range_headers(strip_conditionals(head.fields.forwarded)))
+        head.method = b"GET"
+        fork = exchange.fork(head)
+        fork.cache = BACKGROUND
+        fill = CacheFill(self, fork, slot, fetch, identity, stale, fork.started)
+        fork.set_filters(fill, BackgroundSink(self.shared.background, fork, fill.is_recording))
+        fork.worker.loop.call_soon(fork.start_fork)  # The client gets its response first.
 
     def finish_fetch(self, slot: CacheSlot, fetch: PendingFetch | None) -> None:
         """End a fetch and wake its waiters, whether or not the response was stored."""
@@ -280,6 +451,14 @@ class CacheView:
                 del slot.fetches[fetch.variant]
             fetch.wake_all()
         self.shared.store.release_slot(slot)
+
+
+def _fetch_variant(slot: CacheSlot, identity: IdentityKey, lines: bytes) -> tuple[bytes, ...]:
+    """Return the key in `CacheSlot.fetches` for a request with these forwarded header lines."""
+    values = variant_key(slot.vary, lines)
+    if slot.public:
+        return values
+    return (b"\0" if identity is None else identity, *values)  # Only the same identity can share it.
 
 
 def _identity_key(exchange: FilterExchange, request: CacheRequest, head: RequestHead) -> IdentityKey:
@@ -291,5 +470,6 @@ def _identity_key(exchange: FilterExchange, request: CacheRequest, head: Request
         return None
     if not exchange.plugin_headers:
         return b""
-    names = tuple(each.encode() for each in exchange.plugin_headers if each not in TRACING_HEADERS)
+    claimed = dict.fromkeys(exchange.plugin_headers)  # A name is listed once for each change.
+    names = tuple(each.encode() for each in claimed if each not in TRACING_HEADERS)
     return b"\n".join(names + variant_key(names, head.fields.forwarded))

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
 
 WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
-# Fetches that one request may wait for. If the first is for another variant, is purged, or loses
-# its client, its waiters share one more fetch per variant. After that they all go to the backend.
+# Fetches that one request may wait for. If the first is for another variant, is purged, or is
+# aborted, its waiters share one more fetch per variant. After that they all go to the backend.
 WAITS_MAX: Final = 2
 
 

@@ -43,11 +43,13 @@ class CacheEntry(LocalOrigin):
     __slots__ = (
         "_age",
         "_head",
+        "_head_tags",
         "_memo",
         "_via",
         "abandoned_at",
         "body",
         "counted",
+        "disputed",
         "etag",
         "fetched_at",
         "freshness",
@@ -62,6 +64,7 @@ class CacheEntry(LocalOrigin):
         "slot",
         "status",
         "stored_at",
+        "tag_lines",
         "tags",
         "text",
         "used",
@@ -101,6 +104,9 @@ class CacheEntry(LocalOrigin):
         self.variant: tuple[bytes, ...] = ()  # their values in the request that fetched it
         self.identity: IdentityKey = b""
         self.tags: frozenset[str] = frozenset()
+        self.tag_lines = b""  # the tag headers, which only trusted proxies receive
+        # A revalidation was denied, so the entry is served stale only if the backend fails.
+        self.disputed = False
         self.last_write = -1.0  # `WriteTimes.last` at the last validity check
         self.readers: dict[EntryReader, None] = {}  # clients that get it piece by piece
         self.progressed_at = 0.0  # when one of them last took a piece
@@ -113,7 +119,7 @@ class CacheEntry(LocalOrigin):
         self.set_body(body)
         self._age = -1
         self._head: ResponseHead | None = None
-        self._via = b""
+        self._via = self._head_tags = b""
         # Memoises the last result of `select_response`, since many requests have identical headers.
         self._memo: tuple[ResponseHead, bytes, bytes, ResponseRange] | None = None
 
@@ -121,7 +127,7 @@ class CacheEntry(LocalOrigin):
         """Set the complete body, and compute the entry's size in memory."""
         self.body = body
         key_size = self.slot.size + sum(map(len, self.variant)) + len(self.identity or b"")
-        response_size = len(body) + len(self.lines) + len(self.tags) * TAG_BYTES
+        response_size = len(body) + len(self.lines) + len(self.tag_lines) + len(self.tags) * TAG_BYTES
         self.size = response_size + key_size + OBJECTS_BYTES
 
     def allows_identity(self, identity: IdentityKey) -> bool:
@@ -136,28 +142,35 @@ class CacheEntry(LocalOrigin):
         """Return the remaining freshness lifetime in seconds. It is negative for a stale entry."""
         return self.freshness.lifetime - self.freshness.age - (now - self.fetched_at)
 
+    def is_usable_while_revalidating(self, now: float) -> bool:
+        """Whether it is within its stale-while-revalidate period (RFC 5861 3)."""
+        return not self.disputed and self.ttl(now) + self.freshness.stale_while_revalidate > 0
+
+    def is_usable_on_error(self, now: float) -> bool:
+        """Whether it may be served if the backend fails (RFC 5861 4)."""
+        return self.ttl(now) + self.freshness.stale_if_error > 0 or self.is_usable_while_revalidating(now)
+
     @property
     def validators(self) -> bytes:
         """The conditional headers for revalidation, or b"" if the entry has no validator."""
         return revalidation_headers(self.lines)
 
-    def build_head(self, via: bytes, now: float) -> ResponseHead:
-        """
-        Return the full response's headers, with Age and Cache-Status. Rebuilt once per second.
-        """
+    def build_head(self, via: bytes, now: float, tags: bytes = b"") -> ResponseHead:
+        """Return the full response's headers, with Age, Cache-Status and the lines in `tags`."""
         age = int(now - self.fetched_at + self.freshness.age)
         head = self._head
-        if head is None or age != self._age or via is not self._via:
+        if head is None or age != self._age or via is not self._via or tags is not self._head_tags:
             ttl = int(self.freshness.lifetime) - age
             extra = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, ttl)
-            lines, length = self.lines + extra, len(self.body)
+            lines, length = self.lines + tags + extra, len(self.body)
             head = self._head = build_response_head(self.status, self.text, lines, length, has_date=True)
-            self._age, self._via = age, via
+            self._age, self._via, self._head_tags = age, via, tags
         return head
 
     def select_response(self, exchange: BackendExchange, request: RequestHead, now: float) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
-        full, block = self.build_head(exchange.worker.via, now), request.fields.forwarded
+        tags = self.tag_lines if exchange.client_info.trusted else b""
+        full, block = self.build_head(exchange.worker.via, now, tags), request.fields.forwarded
         memo = self._memo
         if memo is not None and memo[0] is full and memo[1] == request.method and memo[2] == block:
             return memo[3]

@@ -9,24 +9,31 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import Failure
 from lb.http.cache_policy import (
+    CACHEABLE_STATUSES,
     Freshness,
     IdentityKey,
+    cache_tag_lines,
     check_storable,
     effective_vary,
+    full_length,
     headers_to_store,
     invalidated_targets,
+    is_full_response_unknown,
     merge_304_headers,
     parse_cache_tags,
     strip_cache_tags,
     strip_conditionals,
     variant_key,
+    varies_by_conditions,
 )
+from lb.http.conditional import NOT_MODIFIED, OK, PARTIAL_CONTENT
 from lb.http.local_reply import Reply
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.framing import BodyReader, BytesLike, LengthBody
 from lb.http1.parser import modify_request
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
+from lb.proxy.cache.background import BackgroundSink
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
 
 if TYPE_CHECKING:
@@ -37,6 +44,10 @@ if TYPE_CHECKING:
     from lb.proxy.cache.store import CacheSlot
 
 PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
+# These may concern only one client, or mean that the resource is no longer available to anybody.
+DENIED_STATUSES: Final = frozenset({401, 403, 451})
+TOO_MANY_REQUESTS: Final = 429
+BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
@@ -133,8 +144,9 @@ class CacheFill(ResponseFilter):
         stale, exchange, self._state = self._stale, self._exchange, _FORWARDING
         if stale is not None and head.status == 304 and stale.validators:
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
-        elif head.status >= 500 and self._can_serve_stale(now):
+        elif self._is_failure(head.status) and self._can_serve_stale(now):
             assert stale is not None, "internal error: no stale response is cached"
+            self._slot.reason = f"status {head.status}"
             self._record_failure(now)
             self._serve_entry(stale, "stale", now)
             if not exchange.is_finished and body is not None and not body.would_complete(b""):
@@ -142,15 +154,10 @@ class CacheFill(ResponseFilter):
                 self.send_end(now)
         else:
             if head.status in PARTIAL_STATUSES:
-                self._cache.record_status(exchange, "pass")  # It does not describe the full response.
-                if stale is not None and head.status == 206:
-                    self._cache.shared.store.remove(stale)  # A 206 shows that the resource has changed.
-                if self._fetch is not None:  # The next fetch may be partial as well.
-                    self._suspend_coalescing(now)
-                self._finish_fetch()
+                self._record_status("miss" if self._handle_partial(head, now) else "pass")
             else:
                 self._start_if_cacheable(head, now, until_close=body is not None and body.until_close)
-                self._cache.record_status(exchange, "pass" if self._entry is None else "miss")
+                self._record_status("pass" if self._entry is None else "miss")
             if self._entry is None:
                 exchange.remove_filter(self)
             else:
@@ -183,6 +190,7 @@ class CacheFill(ResponseFilter):
             else:
                 unsent = 0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
             self._free_buffers()
+            self._remove_previous()
             if not store.insert(entry):
                 self._mark_uncacheable(CACHE_FULL, now)
             self._send_rest_from_entry(entry, size - unsent, size)
@@ -207,7 +215,7 @@ class CacheFill(ResponseFilter):
             if not exchange.is_finished:  # A plugin may have ended it.
                 self.send_end(now)
         else:
-            self._cache.record_status(exchange, "miss")
+            self._record_status("miss")
             self.next_filter.send_reply(reply)
 
     def fail_attempt(self, failure: Failure, detail: str) -> None:
@@ -216,6 +224,32 @@ class CacheFill(ResponseFilter):
         ):  # The backend truncated the body.
             self._record_failure(monotonic())
         self.next_filter.fail_attempt(failure, detail)
+
+    # The client's departure.
+
+    def is_recording(self) -> bool:
+        """Whether a cacheable response is arriving."""
+        return self._entry is not None
+
+    def needs_response(self) -> bool:
+        if self._state is _WAITING:
+            return self._fetch is not None  # Otherwise the response is not expected to be cacheable.
+        # If a plugin holds or has replaced the response, the request could still be retried.
+        return self._entry is not None and not self._exchange.awaiting_response
+
+    def outlive_client(self) -> bool:
+        exchange, fetches = self._exchange, self._cache.shared.background
+        if exchange in fetches.exchanges or not (exchange.has_backend and self.needs_response()):
+            return False
+        if not self._cache.admit_background(exchange, abandoned=True):
+            return False
+        exchange.detach_client()
+        exchange.set_filters(self, BackgroundSink(fetches, exchange, self.is_recording))
+        self._read_ahead.clear()
+        self._write_paused = False
+        self._set_pinned(0)
+        exchange.resume_backend()
+        return True
 
     # Slow clients. A recorded body is in memory anyway and other requests may be waiting for it, so
     # the recorder reads ahead of its own client.
@@ -313,23 +347,87 @@ class CacheFill(ResponseFilter):
     def _can_serve_stale(self, now: float) -> bool:
         """Whether the stale entry may be served if the backend fails (stale-if-error)."""
         stale = self._stale
-        return (
-            stale is not None
-            and stale.ttl(now) + stale.freshness.stale_if_error > 0
-            and self._cache.shared.check_valid(stale)  # It may have been purged meanwhile.
-        )
+        # It may have been purged meanwhile.
+        return stale is not None and stale.is_usable_on_error(now) and self._cache.shared.check_valid(stale)
+
+    def _is_failure(self, status: int) -> bool:
+        """Whether a status means that the backend cannot serve the resource at the moment."""
+        return status >= 500 or (status == TOO_MANY_REQUESTS and self._exchange.cache == BACKGROUND)
+
+    def _record_status(self, status: str) -> None:
+        if self._exchange.cache != BACKGROUND:
+            self._cache.record_status(self._exchange, status)
+
+    def _handle_partial(self, head: ResponseHead, now: float) -> bool:
+        """
+        Handle a response to the client's Range or preconditions. Return True if it fills the cache.
+
+        If the full response seems cacheable, a background fetch gets it and takes over the waiters.
+        """
+        cache, stale, lines = self._cache, self._stale, head.fields.forwarded
+        if stale is not None and head.status == PARTIAL_CONTENT and _has_other_validator(stale, lines):
+            self._supersede_stale(OK)
+            stale = None
+        if self._fetch is None:
+            return False
+        if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and self._exchange.cache != BACKGROUND:
+            if reason := self._full_response_obstacle(head, now):
+                self._mark_uncacheable(reason, now)
+                return False
+            if stale is not None and not cache.shared.check_valid(stale):
+                stale = None  # A 304 must not bring back a response that was purged meanwhile.
+            if cache.admit_background(self._exchange, abandoned=False):
+                fetch, self._fetch = self._fetch, None
+                cache.fetch_in_background(self._exchange, self._slot, fetch, self._identity, stale)
+                return True
+        self._suspend_coalescing(now)  # The next fetch may be partial as well.
+        self._finish_fetch()
+        return False
+
+    def _full_response_obstacle(self, head: ResponseHead, now: float) -> str:
+        """Return why a 206 or 304 shows that the full response is not cacheable, or "" if it may be."""
+        lines = head.fields.forwarded
+        if full_length(lines) > self._cache.body_max:
+            return self._cache.too_large_reason
+        if varies_by_conditions(lines):
+            return "Vary lists Range or a precondition"
+        if self._identity is not None and is_full_response_unknown(head.status, lines):
+            return ""
+        freshness = self._check_headers(OK, lines, now)
+        return freshness if isinstance(freshness, str) else ""
+
+    def _supersede_stale(self, status: int) -> None:
+        """
+        Update the stale entry after a response that does not replace it.
+
+        The entry is removed only if the response describes the resource for the entry's audience.
+        Otherwise one client could remove it with a bad request or with its own credentials.
+        """
+        stale, identity = self._stale, self._identity
+        if stale is None or identity is None:
+            return
+        if status in CACHEABLE_STATUSES and identity in (b"", stale.identity):
+            self._cache.shared.store.remove(stale)
+        elif status in CACHEABLE_STATUSES or status in DENIED_STATUSES:
+            stale.disputed = True
+
+    def _remove_previous(self) -> None:
+        """Remove the entry that this request matched. It stays in use until the new one is complete."""
+        previous = self._slot.find_variant(self._identity, self._lines)
+        if previous is not None:
+            self._cache.shared.store.remove(previous)
 
     def _with_cache_status(self, head: ResponseHead) -> ResponseHead:
-        """
-        Return the headers for the client, with Cache-Status (RFC 9211) and without cache tags.
-        """
+        """Return the client's headers, with Cache-Status (RFC 9211). Only a trusted proxy gets tags."""
         cache_status = self._exchange.worker.via + (b"; fwd=stale" if self._stale else b"; fwd=miss")
         if self._entry is not None:
             cache_status += b"; stored"
         elif head.status not in PARTIAL_STATUSES:
             cache_status += b'; detail="%b"' % self._slot.reason.encode()
         fields = head.fields.copy()
-        fields.forwarded = strip_cache_tags(fields.forwarded) + b"\r\nCache-Status: " + cache_status
+        if not self._exchange.client_info.trusted:
+            fields.forwarded = strip_cache_tags(fields.forwarded)
+        fields.forwarded += b"\r\nCache-Status: " + cache_status
         return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
     def _start_if_cacheable(self, head: ResponseHead, now: float, *, until_close: bool) -> None:
@@ -340,10 +438,12 @@ class CacheFill(ResponseFilter):
             if until_close
             else self._check_cacheable(head, now)
         )
-        if self._stale is not None and head.status < 500:
-            self._cache.shared.store.remove(self._stale)
         if isinstance(freshness, str):
-            self._mark_uncacheable(freshness, now, FAILURE_PASS_S if head.status >= 500 else HIT_FOR_PASS_S)
+            self._supersede_stale(head.status)
+            # One client's bad request must not disable coalescing for a URL that was cacheable.
+            is_exception = self._stale is not None and self._identity is not None
+            brief = head.status >= 500 or (is_exception and head.status not in CACHEABLE_STATUSES)
+            self._mark_uncacheable(freshness, now, FAILURE_PASS_S if brief else HIT_FOR_PASS_S)
             if head.status >= 500:
                 self._suspend_coalescing(now)
             return
@@ -353,10 +453,8 @@ class CacheFill(ResponseFilter):
         entry = self._entry = CacheEntry(slot, stored_head, b"", freshness, self._fetched_at, self._purge_seq)
         self._set_variant(entry)
         slot.vary = entry.vary
-        entry.tags = parse_cache_tags(lines)
-        slot.reason, slot.pass_until, slot.public = "", 0.0, freshness.public
-        if freshness.public:
-            slot.personal_pass_until = 0.0
+        entry.tags, entry.tag_lines = parse_cache_tags(lines), cache_tag_lines(lines)
+        self._mark_cacheable(freshness)
         if self._fetch is not None:
             self._fetch.wake_mismatched(entry.matches_request)
 
@@ -383,6 +481,13 @@ class CacheFill(ResponseFilter):
         wall = self._exchange.worker.wall_offset + now
         return check_storable(status, lines, cache.defaults, personal=self._identity is None, now=wall)
 
+    def _mark_cacheable(self, freshness: Freshness) -> None:
+        """Enable coalescing again for the requests that may share such a response."""
+        slot = self._slot
+        slot.reason, slot.pass_until, slot.public = "", 0.0, freshness.public
+        if freshness.public:
+            slot.personal_pass_until = 0.0
+
     def _mark_uncacheable(self, reason: str, now: float, pass_s: float = HIT_FOR_PASS_S) -> None:
         """Give up on caching the response, and disable coalescing for `pass_s` seconds."""
         self._entry = None
@@ -407,6 +512,7 @@ class CacheFill(ResponseFilter):
         """Record more of the body."""
         size = len(payload)
         if self._buffered + size > self._cache.body_max:
+            self._remove_previous()
             self._mark_uncacheable(self._cache.too_large_reason, monotonic())
         elif not self._cache.shared.store.reserve(size):
             self._mark_uncacheable(CACHE_FULL, monotonic())
@@ -438,20 +544,23 @@ class CacheFill(ResponseFilter):
         Return `stale` updated with the headers of a 304 (RFC 9111 4.3.4). Store it if allowed.
         """
         cache = self._cache
-        lines = merge_304_headers(stale.lines, head.fields.forwarded)
+        lines = merge_304_headers(stale.lines + stale.tag_lines, head.fields.forwarded)
         freshness = self._check_headers(stale.status, lines, now)
-        cache.shared.store.remove(stale)
         stored_head = stale.status, stale.text, headers_to_store(lines)
         new = CacheEntry(
             self._slot, stored_head, stale.body, stale.freshness, self._fetched_at, self._purge_seq
         )
         self._set_variant(new)  # The 304 may have changed Vary.
         new.tags = stale.tags | parse_cache_tags(lines)  # Many 304 responses omit the tags.
+        new.tag_lines = cache_tag_lines(lines)
         new.set_body(stale.body)
         if isinstance(freshness, str):
+            self._supersede_stale(stale.status)
             self._mark_uncacheable(freshness, now)
         else:
             new.freshness, new.stored_at = freshness, monotonic()
+            self._mark_cacheable(freshness)
+            cache.shared.store.remove(stale)
             cache.shared.store.insert(new)
             self._finish_fetch()
         return new
@@ -459,7 +568,7 @@ class CacheFill(ResponseFilter):
     def _serve_entry(self, entry: CacheEntry, status: str, now: float) -> None:
         """Send a cached response in place of the backend's. `status` is the cache status."""
         self._state = _REPLACED
-        self._cache.record_status(self._exchange, status)
+        self._record_status(status)
         request = self._request
         response, at, end = entry.select_response(self._exchange, request, now)
         if at == end or request.method != b"GET":
@@ -490,12 +599,21 @@ class WriteInvalidator(ResponseFilter):
         if 200 <= head.status < 400:
             host = exchange.client_info.host or exchange.host
             for changed in invalidated_targets(host, exchange.target, head.fields.forwarded):
-                self._cache.shared.writes.record_write(host, changed, now)
+                self._cache.shared.writes.record_write(host, self._cache.key_target(changed), now)
         exchange.remove_filter(self)
         self.next_filter.send_head(head, body, payload, now)
 
     def close(self) -> None:
         del self._exchange
+
+
+def _has_other_validator(stale: CacheEntry, lines: bytes) -> bool:
+    """Whether the ETag, or else Last-Modified, in `lines` shows that `stale` is outdated."""
+    for name, stored in ((b"etag", stale.etag), (b"last-modified", stale.modified)):
+        values = header_values(lines, name)
+        if values and stored:
+            return values[0].removeprefix(b"W/") != stored.removeprefix(b"W/")
+    return False
 
 
 def _revalidation_request(head: RequestHead, stale: CacheEntry) -> RequestHead:

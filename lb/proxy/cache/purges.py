@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from lb.http.paths import normalise_aggressively
+from lb.http.paths import normalise_aggressively, percent_decode
 from lb.http.routing import host_matches, path_matches
 from lb.model import PURGES_MAX
 
@@ -44,13 +44,20 @@ class PurgeScope(NamedTuple):
             (not self.tag or self.tag in tags)
             and (not self.route or self.route == route)
             and (not self.host or host_matches(self.host, host))
-            and (
-                not self.path
-                or path_matches(self.path, path)
-                # Also match the decoded form, for servers that treat `%2F` as a slash.
-                or path_matches(self.path, normalise_aggressively(path))
-            )
+            and (not self.path or path_matches(self.path, path) or _matches_decoded(self.path, path))
         )
+
+
+def _matches_decoded(pattern: str, path: str) -> bool:
+    """
+    Whether a path matches a pattern once both are fully decoded.
+
+    Applications and browsers escape different characters, such as `(` and `'`, and some servers
+    treat `%2F` as a slash. Purging too much is harmless.
+    """
+    wanted = percent_decode(normalise_aggressively(pattern.removeprefix("=")))
+    decoded = percent_decode(normalise_aggressively(path))
+    return decoded == wanted or (pattern[0] != "=" and decoded.startswith(wanted.rstrip(b"/") + b"/"))
 
 
 PurgeRow = tuple[object, ...]  # Revision, time, and then the fields of a `PurgeScope`.

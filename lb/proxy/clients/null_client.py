@@ -13,10 +13,11 @@ from typing import Final
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
+from lb.model import Listener
 from lb.proxy.clients.client import Client
 
 
-class _NullClient(Client):
+class NullClient(Client):
     """A client that discards all output and produces no input."""
 
     __slots__ = ()
@@ -69,4 +70,19 @@ class _NullClient(Client):
     def count_limit_hit(self, limit: str) -> None: ...
 
 
-NULL_CLIENT: Final = _NullClient()
+class AbsentClient(NullClient):
+    """Stands in for a client while a request runs without it, such as a background fetch."""
+
+    __slots__ = ("_proxy_headers",)
+
+    def __init__(self, listener: Listener, proxy_headers: dict[str, bytes]) -> None:
+        """`proxy_headers` holds the client's PROXY header by version, if the upstream needs it."""
+        super().__init__()
+        self.listener = listener
+        self._proxy_headers = proxy_headers
+
+    def proxy_header(self, version: str, address: str) -> bytes:
+        return self._proxy_headers.get(version, b"")
+
+
+NULL_CLIENT: Final = NullClient()

@@ -61,11 +61,8 @@ def run_request_plugins(
         fallback: A local reply to send, instead of proxying, if no plugin replies.
     """
     req = Request(exchange)
-    if chain.stripped_headers:  # Strip them even from a trusted proxy, which forwards its clients' headers.
-        for name in chain.stripped_headers:
-            req.headers.remove(name)
-    if chain.cookies and any(name in exchange.head.fields.block for name in chain.cookies):
-        _drop_cookies(req, chain.cookies)
+    if chain.stripped_headers or chain.cookies:
+        _strip_protected(req, exchange, chain)
     outcome = chain.run_request_hooks(req)
     if outcome is not None or chain.has_late_hooks or not _is_unmodified(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
@@ -74,6 +71,39 @@ def run_request_plugins(
         exchange.respond(fallback)
     else:
         exchange.dispatch(key)
+
+
+def replay_request_changes(
+    exchange: Exchange, chain: PluginChain, headers: dict[str, list[str]], target: str, host: str
+) -> tuple[str, ...]:
+    """
+    Change a request as plugins did in a dry run, without running them. Return its `plugin_headers`.
+
+    `headers` holds the final values of the headers that they set or removed. `target` and `host`
+    are "" if they are unchanged.
+    """
+    req = Request(exchange)
+    _strip_protected(req, exchange, chain)
+    for name, values in headers.items():
+        req.headers.remove(name)
+        for value in values:
+            req.headers.append(name, value)
+    if target:
+        req.rewrite(target)
+    if host:
+        req.set_host(host)
+    if _is_unmodified(req, exchange) and not chain.has_late_hooks:
+        return ()
+    exchange.replace_request_head(_apply_request_changes(exchange.head, req))
+    return req.headers.claimed
+
+
+def _strip_protected(req: Request, exchange: Exchange, chain: PluginChain) -> None:
+    """Strip the headers and cookies that only plugins may pass to backends."""
+    for name in chain.stripped_headers:  # Even from a trusted proxy, which forwards its clients' headers.
+        req.headers.remove(name)
+    if chain.cookies and any(cookie in exchange.head.fields.block for cookie in chain.cookies):
+        _drop_cookies(req, chain.cookies)
 
 
 def _drop_cookies(req: Request, names: Collection[bytes]) -> None:

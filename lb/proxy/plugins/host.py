@@ -235,6 +235,11 @@ class PluginHost:
         """The names of all loaded plugins, including those that only in-flight requests use."""
         return {loaded.name for loaded in self._contexts}
 
+    @property
+    def routing_cookies(self) -> frozenset[str]:
+        """The routing cookies of all plugins. Browsers also send them to routes without the plugin."""
+        return frozenset(name for loaded in self._plugins.values() for name in loaded.plugin.routing_cookies)
+
     def get_chain(self, listener: Listener, route: Route | None, upstream: str) -> PluginChain | None:
         """Return the chain for a listener, route and upstream, or None if it would do nothing."""
         key = (listener.name, route.name if route is not None else "", upstream)
@@ -380,6 +385,7 @@ class PluginHost:
                     plugin.private_cookies,
                 )
                 broken.session_headers = plugin.session_headers
+                broken.routing_cookies = plugin.routing_cookies
                 with suppress(PluginError):  # `stop` may fail after an incomplete start.
                     call_guarded(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
@@ -389,7 +395,7 @@ class PluginHost:
 
     def _register_plugin(self, use: PluginUse, plugin: Plugin[Any]) -> LoadedPlugin:
         code = self._code[use.plugin]
-        for each in ("identity_headers", "private_cookies", "session_headers"):
+        for each in ("identity_headers", "private_cookies", "routing_cookies", "session_headers"):
             # Accept ("x-user") without a comma as one name.
             if isinstance(getattr(plugin, each), str):
                 setattr(plugin, each, (getattr(plugin, each),))

@@ -1,0 +1,51 @@
+"""Validation of a route's cache settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lb.config.diagnostics import ConfigErrors
+from lb.config.load import load
+from lb.ipc.worker_config import build_worker_config
+from lb.model import RouteCache
+
+CONFIG = """
+[listener.web]
+address = "127.0.0.1:80"
+[upstream.app]
+backends = ["127.0.0.1:81"]
+[route.app]
+upstream = "app"
+[route.app.cache]
+"""
+
+
+def load_cache(tmp_path: Path, settings: str) -> RouteCache | None:
+    path = tmp_path / "lb.toml"
+    path.write_text(CONFIG + settings)
+    return build_worker_config(load(str(path), {}).config, "a", "lb-1").routes[0].cache
+
+
+def test_settings_reach_the_workers(tmp_path: Path) -> None:
+    settings = 'ignore_cookies = "*"\nignore_query = ["utm_*", "a[]"]\nstale_if_error = "1m"'
+    expected = RouteCache(stale_if_error=60.0, ignore_cookies=("*",), ignore_query=("utm_*", "a[]"))
+    assert load_cache(tmp_path, settings) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ('ignore_cookies = "_ga, _gid"', "not a valid cookie name"),
+        ('ignore_cookies = "_ga=1"', "not a valid cookie name"),
+        ('ignore_cookies = ""', "not a valid cookie name"),
+        ('ignore_query = "utm_.*"', "not a valid query parameter name"),
+        ('ignore_query = "*_id"', "not a valid query parameter name"),
+        ('ignore_query = "?ref"', "not a valid query parameter name"),
+        ('stale = "1m"\nstale_if_error = "1m"', "stale_if_error has no effect"),
+    ],
+)
+def test_setting_without_an_effect_is_rejected(tmp_path: Path, settings: str, message: str) -> None:
+    with pytest.raises(ConfigErrors, match=message):
+        load_cache(tmp_path, settings)
