@@ -34,7 +34,7 @@ KEPT_BY_ACCORD = '\n[route.all]\nupstream = "app"\ncache = true\n'
 
 
 def change(path: Path, old: str, new: str) -> None:
-    """Replace text in a config file that `programs` has written."""
+    """Replace text in a config file that `proxy_configs` has written."""
     text = path.read_text()
     assert old in text, f"{old} does not occur in {path}"
     path.write_text(text.replace(old, new))

@@ -61,7 +61,7 @@ class AccessControl:
 
     def middleware(self) -> Any:
         """
-        Return the middleware that authenticates and authorizes requests. It runs after `guard`.
+        Return the middleware that authenticates and authorizes requests. It runs after `browser_guard`.
         """
 
         @web.middleware

@@ -143,7 +143,7 @@ class ControllerApi(Protocol):
     def status(self) -> InstanceStatus: ...
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[api.Change]:
-        """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
+        """Return at most `rows` changes since Unix time `since`; see `control.change_history`."""
         ...
 
     def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:

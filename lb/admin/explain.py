@@ -292,7 +292,7 @@ def listed_plugin_uses(result: Mapping[str, Any], config: WorkerConfig) -> list[
 
 
 def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> dict[str, str]:
-    """Convert an explained request to the input format of `plugin_trial`."""
+    """Convert an explained request to the input format of `plugin_dry_run`."""
     url = urlsplit(request.url if "://" in request.url or request.url[:1] == "/" else f"//{request.url}")
     query = f"?{url.query}" if url.query else ""
     target = encode_non_ascii(f"{url.path or '/'}{query}".encode(errors="replace")).decode()

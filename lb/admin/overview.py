@@ -93,7 +93,7 @@ class CachedResponse:
         self.at, self.version = now, version
 
     def is_fresh(self, now: float, version: object) -> bool:
-        """Return whether this response can be reused at time `now` for state version `version`."""
+        """Return whether this response can be reused at time `now` for this `version` of the state."""
         if not self.task.done():
             return not self.at or self.version == version
         age = now - self.at

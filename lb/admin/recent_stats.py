@@ -66,7 +66,7 @@ class RecentStats:
         self._instance = instance
         self._samples: tuple[StatsSample, ...] = (EMPTY_SAMPLE,)
         self._slow: dict[BackendKey, str] = {}
-        # By upstream; see `neighbours.unlike`.
+        # By upstream; see `anomalies.find_anomalies`.
         self.anomalies: Mapping[str, Mapping[str, Mapping[str, str]]] = {}
         # Cached per reading: the problem backends, and each backend's number of attempts.
         self._cache: tuple[MetricsSnapshot | None, Mapping[BackendKey, str], Mapping[BackendKey, int]] = (

@@ -6,7 +6,7 @@ Each worker counts an endpoint's consecutive failures with `is_outlier`. The own
 ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
 ejections last progressively longer.
 
-`blame` defines a failure: an attempt for which the proxy would return 502 or 504, a 502, 503 or 504
+`attribution` defines a failure: an attempt for which the proxy would return 502 or 504, a 502, 503 or 504
 from the backend, or gRPC UNAVAILABLE.
 
 Ejection by success rate or latency is not implemented. Both need many requests to be meaningful,

@@ -1,8 +1,8 @@
 """
 The `lb` command-line interface.
 
-`tree` lists all commands and imports only the one that is run, so that `lb status` does not pay for
-the imports of `lb check`. Commands call the admin API through `client` and print through `output`.
+`root` lists all commands and imports only the one that is run, so that `lb status` does not pay for
+the imports of `lb check`. Commands call the admin API through `admin_client` and print through `output`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """
 Options that many commands share. Their values are stored in the click context.
 
-`find_admin` reads the options that select the instance, `answer` reads the output format, and
-`write` reads query parameters such as `--note`, `--force` and `--for`.
+`find_admin` reads the options that select the instance, `print_result` reads the output format, and
+`send_write` reads query parameters such as `--note`, `--force` and `--for`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def context_option(*names: str, **attrs: Any) -> Callable[[F], F]:
 
 def query_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
     """
-    Declare an option that `write` sends under its name. `expose` also passes it to the command.
+    Declare an option that `send_write` sends under its name. `expose` also passes it to the command.
     """
 
     def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> Any:

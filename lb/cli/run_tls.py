@@ -31,7 +31,7 @@ RESERVED_SUFFIXES = (
 @dataclass(frozen=True, slots=True)
 class TlsSetup:
     """
-    The TLS settings. `acme_names` names use ACME; `self_signed_names` names get self-signed
+    The TLS settings. Names in `acme_names` use ACME; those in `self_signed_names` get self-signed
     certificates.
     """
 

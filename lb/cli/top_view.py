@@ -34,7 +34,7 @@ class Line(NamedTuple):
 
 class Column(NamedTuple):
     """
-    A table column. If space is short, the highest `drop_priority` is dropped first; rank 0 never
+    A table column. If space is short, the highest `drop_priority` is dropped first; priority 0 never
     is.
     """
 

@@ -53,7 +53,7 @@ class WhoReply:
 
 @dataclass(frozen=True, slots=True)
 class JoinCluster:
-    """Decision: send a join request for cluster `cluster` to the address `leader`."""
+    """Decision: send a join request for `cluster` to the address `leader`."""
 
     cluster: str
     leader: str

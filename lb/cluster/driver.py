@@ -49,10 +49,10 @@ class Effects(Protocol):
         """Durably write the snapshot, if any, and then `persist`. Call `on_persisted` when done."""
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Restore the state machine from a snapshot, then call `node.applied`."""
+        """Restore the state machine from a snapshot, then call `node.report_applied`."""
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply committed entries to the state machine, then call `node.applied`."""
+        """Apply committed entries to the state machine, then call `node.report_applied`."""
 
     def record_position(self, position: ProposalPosition) -> None:
         """Record the log index and term that were assigned to a proposal."""
@@ -93,7 +93,7 @@ def sync_election_algorithm(node: Node, registry: Registry) -> None:
 
 
 def applied_position(node: Node) -> tuple[str, int, int]:
-    """Return the index and term of the last applied entry, as a `last_good.Place`."""
+    """Return the index and term of the last applied entry, as a `last_known_good.LogPosition`."""
     log = node.state.log
     index = max(node.applied_index, log.snapshot_index)
     return ("log", index, log.term(index)) if log.pending_snapshot is None else ("", 0, 0)

@@ -7,7 +7,7 @@ its own. The store may be unreachable, slow or full at any time. Routing is then
 writes fail within the same timeout as with the embedded log.
 
 If the store's history diverges from the one applied here, because the store was restored from a
-backup or wiped, the replica stops applying entries and calls `strayed`.
+backup or wiped, the replica stops applying entries and calls `on_diverged`.
 """
 
 from __future__ import annotations

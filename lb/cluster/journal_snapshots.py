@@ -11,7 +11,7 @@ from lb.cluster.stores.journal import Journal, StoreError
 
 
 class JournalSnapshotter:
-    """Saves a snapshot once enough entries were read. Failures are passed to `complain`."""
+    """Saves a snapshot once enough entries were read. Failures are passed to `on_error`."""
 
     def __init__(self, journal: Journal, on_error: Callable[[StoreError], None]) -> None:
         self._journal = journal

@@ -18,9 +18,9 @@ class LeaderChangeLogger:
     Logs leader changes and counts them in `changes`.
 
     Args:
-        who: Returns the message for a leader's ID. An empty result, for an instance that is
+        describe: Returns the message for a leader's ID. An empty result, for an instance that is
             standalone or has not joined yet, is not logged.
-        takes_part: Returns whether this instance is participating and so expects a leader.
+        is_participating: Returns whether this instance is participating and so expects a leader.
     """
 
     def __init__(self, describe: Callable[[int], str], is_participating: Callable[[], bool]) -> None:

@@ -144,7 +144,7 @@ class LeaderTasks:
         """
         Raise NoQuorum unless this member is still the leader of `term`.
 
-        `confirm` alone is not enough, because it also succeeds through a new leader.
+        `read_barrier` alone is not enough, because it also succeeds through a new leader.
         """
         await self._replica.read_barrier()
         leading = self._replica.term if self._replica.is_leader else 0

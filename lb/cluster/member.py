@@ -1,10 +1,10 @@
 """
-The lifecycle of this instance's cluster membership, and the implementation of `store.Store`.
+The lifecycle of this instance's cluster membership, and the implementation of `RegistryStore`.
 
 A standalone instance runs the same code as a single-member cluster. An instance with configured
 peers queries them before it bootstraps or joins (`bootstrap`), and serves traffic from its config
 file meanwhile. After a loss of quorum, a damaged log or a disk failure, traffic is still routed by
-the last good registry: see `last_good`.
+the last good registry: see `last_known_good`.
 
 Operator commands are in `operations`, and the leader's background work is in `leader_tasks`.
 """
@@ -114,7 +114,7 @@ class ClusterMember:
         self._peer_addresses: dict[int, str] = {}  # The address in use for each peer, by member ID.
         self._tasks = RestartingTasks()
         self._leaving: asyncio.Task[None] | None = None  # Stops the replica when we leave a log.
-        self.recovery: asyncio.Task[JsonDict] | None = None  # The latest recovery; see `disaster`.
+        self.recovery: asyncio.Task[JsonDict] | None = None  # The latest recovery; see `recovery`.
         self._security: PeerCredentials | None = None  # The credentials that `peers` uses.
         self._loop = asyncio.get_running_loop()
         self.active = ActiveRegistry(data_dir, self._loop.time, wall)
@@ -500,7 +500,7 @@ class ClusterMember:
 
     async def propose(self, command: Command) -> Reply:
         """
-        Commit a command; see `store.Store.propose`.
+        Commit a command; see `RegistryStore.propose`.
 
         Raises:
             RefusedError: A member does not support this type of command.

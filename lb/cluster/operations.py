@@ -1,7 +1,7 @@
 """
 Cluster status, operator commands and peer RPC handlers, available on every instance.
 
-Operations that must run on the leader are in `leader_calls`.
+Operations that must run on the leader are in `leader_rpc`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ ROLES: Mapping[Role, RoleWord] = {
 
 class ClusterOperations(LeaderRpc):
     """
-    The operations of one `ClusterMember`. They raise the AccordError types defined in `store`.
+    The operations of one `ClusterMember`. They raise the AccordError types defined in `proposals`.
     """
 
     def __init__(self, cluster: ClusterMember) -> None:
@@ -304,7 +304,7 @@ class ClusterOperations(LeaderRpc):
         return {"cluster": cluster.registry.id, "revision": cluster.registry.revision}
 
     async def recover(self, lost: tuple[str, ...], by: Actor) -> JsonDict:
-        """Start a new single-member cluster from the local registry; see `disaster`."""
+        """Start a new single-member cluster from the local registry; see `recovery`."""
         self._require_embedded_log("recover")
         # Shield recovery from the caller's cancellation: stopping halfway would leave no cluster.
         task = self._loop.create_task(recovery.force_new_cluster(self._cluster, lost, by))
@@ -316,11 +316,11 @@ class ClusterOperations(LeaderRpc):
         return await recovery.bump_revision(self._cluster, by)
 
     async def migrate(self, to: str, by: Actor, password: str = "") -> JsonDict:
-        """Migrate the registry to another location; see `moving.move_to`."""
+        """Migrate the registry to another location; see `migration.migrate_registry`."""
         return await migrate_registry(self._cluster, to, by, password)
 
     def _require_embedded_log(self, command: str) -> None:
-        """Reject the command `command` if the cluster uses an external store."""
+        """Reject `command` if the cluster uses an external store."""
         config = self._cluster.config()
         if config is not None and config.store is not None:
             raise RefusedError(

@@ -1,7 +1,7 @@
 """
 The `RegistryStore` interface through which the control plane commits commands, and its errors.
 
-`member.ClusterMember` is the only implementation. It delegates to a `replica.Replica`.
+`member.ClusterMember` is the only implementation. It delegates to a `raft_replica.RaftReplica`.
 """
 
 from __future__ import annotations

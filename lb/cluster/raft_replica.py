@@ -6,7 +6,7 @@ Everything runs on one event loop: incoming messages first, then any tick that i
 inconsistent core or an unsupported entry halts only this replica; traffic is still routed by the
 last applied registry.
 
-Membership changes and other leader duties are in `leader_tasks`. Startup is in `group`.
+Membership changes and other leader duties are in `leader_tasks`. Startup is in `member`.
 """
 
 from __future__ import annotations
@@ -255,7 +255,7 @@ class RaftReplica:
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
         """
-        Commit a command and apply it locally; see `store.Store.propose`.
+        Commit a command and apply it locally; see `RegistryStore.propose`.
 
         With a non-zero `term`, the command is proposed only if this member leads that term, and is
         never forwarded.

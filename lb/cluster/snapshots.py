@@ -31,7 +31,7 @@ FREE_SPACE_INTERVAL_S = 5.0  # Seconds between attempts to free space on a full 
 
 
 class Snapshotter:
-    """Takes a member's snapshots. `carry_out` runs work on the core unless the member stopped."""
+    """Takes a member's snapshots. `run_on_core` runs work on the core unless the member stopped."""
 
     def __init__(
         self,

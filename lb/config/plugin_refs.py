@@ -53,7 +53,7 @@ class SectionWithInternals(Section):
         return dump
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
-        """Redact the dump `dump` in place. With `marked`, changes must remain detectable."""
+        """Redact `dump` in place. With `marked`, changes must remain detectable."""
 
 
 class PluginEntry(SectionWithInternals):

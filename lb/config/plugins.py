@@ -245,7 +245,7 @@ def _redact_secrets(message: str, cls: type[Plugin[Any]], use: PluginEntry) -> s
 
 
 def _convert_error(key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails) -> Finding:
-    """Convert a pydantic error for a plugin setting, as `judge` does for other keys."""
+    """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
     path = (*key_path, *location, *context.get("at", ()))

@@ -572,7 +572,7 @@ class Config(Section):
 
 
 def _merge_defaults(table: Any, defaults: dict[str, Any]) -> Any:
-    """Merge `defaults` defaults into `table` recursively. A non-table is left for validation."""
+    """Merge `defaults` into `table` recursively. A non-table is left for validation."""
     if not isinstance(table, dict):
         return table
     inner = {

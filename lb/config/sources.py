@@ -486,7 +486,7 @@ def _duplicate_key_problem(source: SourceFile) -> Problem | None:
 
 
 def _narrow_position(source: SourceFile, position: Position | None, substring: str) -> Position | None:
-    """Narrow a string's position to the substring `substring`, if that is on the same line."""
+    """Narrow a string's position to `substring`, if that is on the same line."""
     if position is None:
         return None
     start = source.line(position.line).find(substring, position.column - 1)

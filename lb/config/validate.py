@@ -38,7 +38,7 @@ def validate_config(files: ConfigFiles, directory: str) -> Config:
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
-    Relative file names in the config are resolved against the directory `directory`.
+    Relative file names in the config are resolved against `directory`.
     """
     findings = list(find_undefined_names(files.tree))
     config: Config | None = None

@@ -215,7 +215,7 @@ class ValueType:
         return ""
 
     def serialize_optional(self, value: Any) -> Any:
-        """Like `write`, but pass None through for optional fields."""
+        """Like `serialize`, but pass None through for optional fields."""
         return None if value is None else self.serialize(value)
 
 

@@ -87,7 +87,7 @@ DISK_FAILED = (
 
 
 class Controller:
-    """Owns all control plane components, and implements `admin.controller_api.Instance`."""
+    """Owns all control plane components, and implements `admin.controller_api.ControllerApi`."""
 
     def __init__(self, config_path: str, parser: ParserClient) -> None:
         self._path = config_path
@@ -310,7 +310,7 @@ class Controller:
         self._activate_config(self._active)
 
     def _bind_api_methods(self) -> None:
-        """Expose the components' methods to the admin API, as declared by `Instance`."""
+        """Expose the components' methods to the admin API, as declared by `ControllerApi`."""
         self.check_status, self.force = self._prober.check_status, self._overrides.force
         self.abort_requests, self.query_workers = self._links.abort_requests, self._links.query_all
         self.dns_problem, self.snapshot_at = (self._resolver.lookup_problem, self._publisher.snapshot_at)

@@ -50,7 +50,7 @@ class FileWatcher:
     Polls never overlap, however long they take.
 
     Args:
-        judge: Parses the files as they are now.
+        parse: Parses the files as they are now.
         on_change: Called after each `changed` or `invalid` result, except for files that an
             operator rolled back. `node.watch` reloads from it. If it fails, for example because a
             port is in use, the check is repeated later.

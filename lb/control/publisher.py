@@ -36,7 +36,7 @@ PERSISTENT_PARTS = ("control/config", "control/forced")
 class _WorkerState:
     """An attached worker: the config snapshots sent to it and acknowledged by it."""
 
-    send: Callable[..., None]  # `link.FrameStream.send`: preserves order and never blocks.
+    send: Callable[..., None]  # `channel.FrameStream.send`: preserves order and never blocks.
     sent: dict[str, bytes]  # The parts that the worker holds once it has read everything sent.
     sent_number: int = 0
     acked_number: int = 0
@@ -50,7 +50,7 @@ class SnapshotPublisher:
 
     Args:
         sources: Returns the inputs of a config snapshot.
-        keep: Receives the number and packed bytes of each new config snapshot.
+        save: Receives the number and packed bytes of each new config snapshot.
         extra: Returns the `control/` parts, which only controllers read.
         last: The previous controller's last config snapshot, from which numbering continues.
     """

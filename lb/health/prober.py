@@ -3,7 +3,7 @@ Schedules active health checks: one prober per instance, regardless of the numbe
 
 Each checked endpoint has a task that probes it, records the result and sleeps. Probes of the same
 address run one at a time as long as it responds promptly, and at most `PROBES_MAX` probes run in
-total. Workers receive only the health status (`health`); the last result and its reason are for
+total. Workers receive only the health status (`verdicts`); the last result and its reason are for
 operators. Both survive a reload if the check is unchanged, and survive a controller restart through
 the config snapshot.
 """
@@ -197,8 +197,8 @@ class Prober:
     Maintains the health status of every subject passed to `update`.
 
     Args:
-        ask: Runs one probe.
-        on_verdict: Called when `verdicts` has changed.
+        probe: Runs one probe.
+        on_change: Called when `verdicts` has changed.
         wall: Returns Unix time, for timestamps shown to operators.
     """
 

@@ -41,7 +41,7 @@ class RequestFields:
 
     `length` is the Content-Length, or -1. `forwarded` holds the lines to forward, each preceded by
     CRLF, without Host, Content-Length, Via and hop-by-hop headers. `identity` holds the identity
-    headers, which only a trusted proxy may send (see `identity`). `memo` is a cache for this
+    headers, which only a trusted proxy may send (see `header_policy`). `memo` is a cache for this
     object's owner.
     """
 
@@ -62,7 +62,7 @@ class RequestFields:
         self.via = b""
         self.forwarded = b""
         self.identity = b""
-        self.conditions = block  # includes all `CONDITIONS` lines, and only those if `plain`
+        self.conditions = block  # includes all `CONDITIONAL_HEADERS` lines, and only those if `plain`
         self.memo = b""
         self.memo_key: object = None
         self.plain = False  # no name can be mistaken for another, as X_Name for X-Name

@@ -40,7 +40,7 @@ class SupervisorLink:
     """
     A child's end of the supervisor channel. It sends `hello`, and then a heartbeat every second.
 
-    `take_asked` returns whether a readiness probe has arrived since its previous call.
+    `take_probed` returns whether a readiness probe has arrived since its previous call.
     `on_heartbeat` is called at each heartbeat with its delay in seconds.
     """
 

@@ -6,7 +6,7 @@ parts, so that only changes are sent and each part is quick to decode:
 
 - `config`: a `model.WorkerConfig`.
 - `upstream/<name>/<k>`: up to 500 backends each.
-- `health`: the results of active health checks.
+- `verdicts`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `control/...`: state for the next controller, which is never sent to workers.
@@ -57,7 +57,7 @@ PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that 
 
 CONFIG = "config"
 HEALTH = "verdicts"
-STARTING = "/starting"  # Appended to an upstream's name within `health`.
+STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 PURGES = "purges"
@@ -140,7 +140,7 @@ class SnapshotBuilder:
     Builds editions, and caches the parts of the previous one.
 
     A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
-    backend among a thousand re-encodes only `health`.
+    backend among a thousand re-encodes only `verdicts`.
     """
 
     def __init__(self, node: str, via: str) -> None:
@@ -422,7 +422,7 @@ def decode_upstream(body: bytes) -> UpstreamPart:
 
 def _encode_health(statuses: HealthStatuses) -> bytes:
     """
-    Write the `statuses` part.
+    Write the `verdicts` part.
 
     After a downgrade, older workers start from this part, and they do not know the status
     `starting`. Such endpoints are therefore written as unhealthy and listed a second time.
@@ -437,7 +437,7 @@ def _encode_health(statuses: HealthStatuses) -> bytes:
 
 
 def decode_health(body: bytes) -> dict[str, dict[str, Health]]:
-    """Decode the `statuses` part: each checked endpoint's health, by upstream and endpoint ID."""
+    """Decode the `verdicts` part: each checked endpoint's health, by upstream and endpoint ID."""
     data: dict[str, dict[str, str]] = orjson.loads(body)
     return {
         upstream: {address: _HEALTHS[value] for address, value in statuses.items()}

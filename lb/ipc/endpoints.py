@@ -2,7 +2,7 @@
 Lists an upstream's backends, and expands each backend into its endpoints.
 
 A backend with a name has one endpoint per resolved address. Whether Accord may connect to an
-endpoint depends on who registered the backend; see `reach`.
+endpoint depends on who registered the backend; see `dial_policy`.
 """
 
 from __future__ import annotations

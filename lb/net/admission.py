@@ -77,7 +77,7 @@ class FairQueue(Generic[EntryT]):
 
 
 class AdmissionQueue(Generic[EntryT]):
-    """Admits up to `most` entries. A `known` entry is from a client that has authenticated."""
+    """Admits up to `capacity` entries. A `known` entry is from a client that has authenticated."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity: Final = capacity
@@ -137,7 +137,7 @@ class AdmissionQueue(Generic[EntryT]):
 
 
 class TrustedClients(Generic[EntryT]):
-    """Remembers up to `most` clients that have authenticated within the last `seconds`."""
+    """Remembers up to `capacity` clients that have authenticated within the last `ttl_s` seconds."""
 
     def __init__(self, capacity: int, ttl_s: float) -> None:
         self._capacity = capacity

@@ -47,7 +47,7 @@ class Web:
     A plugin's HTTP client, with at most `max_concurrent` connections and `timeout` seconds per
     request.
 
-    Create it in `start` and close it in `stop`. Connections are opened on first use. If `abroad` is
+    Create it in `start` and close it in `stop`. Connections are opened on first use. If `use_proxy_env` is
     true, the client honours $HTTPS_PROXY, $HTTP_PROXY and $NO_PROXY, which many networks require
     for outbound traffic.
     """

@@ -16,7 +16,7 @@ that the proxy generates itself. Methods are in the order in which a request rea
 are documented in the interfaces that `exchange_interface.py` lists.
 
 The client and backend connections handle the wire format. Components that inspect or buffer a
-response form a filter chain (`bodies/stages.py`). Backend events enter its first stage, and the
+response form a filter chain (`bodies/filters.py`). Backend events enter its first stage, and the
 last stage calls `send_head`, `send_data` and `send_end`.
 """
 

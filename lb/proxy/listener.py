@@ -146,7 +146,7 @@ class Listeners:
 
     async def abort_remaining(self, reason: str) -> None:
         """
-        Return 503 with the reason `reason` for unanswered requests, then abort all connections.
+        Return 503 with `reason` for unanswered requests, then abort all connections.
 
         The 503 matters because wget, libcurl, Java's HttpURLConnection and other clients resend a
         request, even a POST, if the connection closes without a response.

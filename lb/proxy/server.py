@@ -330,7 +330,7 @@ class ProxyServer(Http2Server):
         """
         Respond to an ACME HTTP-01 challenge (RFC 8555 8.3). Return False for other requests.
 
-        A path under `/.well-known` is never `normal`, because of the leading dot, so the fast path
+        A path under `/.well-known` is never `normalised`, because of the leading dot, so the fast path
         does not pay for this check.
         """
         challenge = ACME_CHALLENGE_PATH.fullmatch(head.target)

@@ -178,6 +178,6 @@ class _MessageReader:
 
 
 def reject_if(invalid: bool, reason: str) -> None:
-    """Raise `BadMessageError` with the reason `reason` if `invalid` is true."""
+    """Raise `BadMessageError` with `reason` if `invalid` is true."""
     if invalid:
         raise BadMessageError(f"invalid Raft message from a cluster member: {reason}")

@@ -44,7 +44,7 @@ def paxos_promise_fields(log: Log, request: Message, bytes_max: int) -> dict[str
     """
     Return the message fields of a Paxos promise: our last log position and missing entries.
 
-    The entries start at the index that the vote request `request` specifies and are limited to
+    The entries start at the index that the vote `request` specifies and are limited to
     `bytes_max`; the candidate requests the rest separately. If they have been compacted, a snapshot
     chunk is returned instead. The result is empty if the candidate uses Raft elections or its log
     is already up-to-date.

@@ -218,11 +218,11 @@ class Ready:
     1. Send `send_now`. Messages may safely be lost, duplicated or reordered.
     2. If `install` is set, make the snapshot file durable. Its `persist` refers to it, and no
        other `persist` is returned until that one is acknowledged.
-    3. Make `persist` durable, apply it to the node's `LogView`, call `node.persisted(seq)`, and
+    3. Make `persist` durable, apply it to the node's `LogView`, call `node.report_persisted(seq)`, and
        only then send `send_after`. This may be asynchronous; later writes queue behind it.
     4. If `install` is set, load it into the state machine once it is persisted, and call
-       `node.applied(install.meta.index)`.
-    5. Apply `apply` in order, after all earlier batches, and call `node.applied(index)`.
+       `node.report_applied(install.meta.index)`.
+    5. Apply `apply` in order, after all earlier batches, and call `node.report_applied(index)`.
     6. Notify the callers listed in `positions`, `reads` and `dropped`.
     """
 

@@ -3,8 +3,8 @@ The consensus state machine of one member, which a driver advances with `step` a
 
 The driver feeds in events and then performs the work that `ready` returns, in the order documented
 on `Ready`. `step` applies the rules common to all roles, and only the `become_...` methods change
-the role. Persistent state is in `state`, leader logic in `leading` and follower logic in
-`following`.
+the role. Persistent state is in `state`, leader logic in `leader` and follower logic in
+`follower`.
 
 Every message is either handled or ignored with a counted reason. Calls end with `check_invariants`:
 a member that violates an invariant stops and does not try to repair itself.

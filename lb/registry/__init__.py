@@ -3,16 +3,16 @@ The registry: a pure, deterministic state machine that every member replicates.
 
 Suggested reading order:
 
-- `values`, `state`: the data model. `plain` converts it to and from JSON.
-- `commands`: commands and replies. `wire` encodes commands and `check` validates them.
-- `file_view`: merges config file changes into the registry.
-- `expiry`: lease expiry and the mass-expiry guard.
-- `draft`, `machine`: apply one command.
-- `intents`: temporary backend overrides.
+- `values`, `state`: the data model. `serialize` converts it to and from JSON.
+- `commands`: commands and replies. `codec` encodes commands and `validate` validates them.
+- `file_merge`: merges config file changes into the registry.
+- `lease_expiry`: lease expiry and the mass-expiry guard.
+- `upstream_edit`, `state_machine`: apply one command.
+- `timed_changes`: temporary backend overrides.
 - `members`, `locks`, `rollouts`, `splits`, `blocks`, `purges`: cluster membership, distributed
   locks, config rollouts, traffic splits, client blocks and cache purges.
-- `restore`, `renumbering`: recovery from an older state.
-- `clocks`: the leader's expiry timers.
+- `restore`, `revision_bump`: recovery from an older state.
+- `timers`: the leader's expiry timers.
 """
 
 from lb.registry.blocks import BlockClient

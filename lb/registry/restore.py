@@ -6,7 +6,7 @@ added to the current ones. Rollouts are restored only if the registry has none, 
 all disks. The remaining state concerns the cluster itself and is preserved.
 
 Items that already match the backup keep their revision. The others get the revision of the restore,
-which is higher than any that may have been issued since (see `renumbering`). Restored backends get
+which is higher than any that may have been issued since (see `revision_bump`). Restored backends get
 new leases and are not suspect.
 """
 

@@ -58,7 +58,7 @@ class Registry:
     blocks: Mapping[str, Block] = field(default_factory=dict)
     purges: tuple[Purge, ...] = ()  # The latest purge of each scope, newest last.
     election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
-    moved: str = ""  # The store that the registry has moved to; see `moving`.
+    moved: str = ""  # The store that the registry has moved to; see `migration`.
 
     def rollout(self, id_: int) -> Rollout | None:
         """Return the rollout with this ID, or None if it is unknown or no longer retained."""

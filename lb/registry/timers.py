@@ -22,7 +22,7 @@ The caller must:
 - Call `extend_all` after a stall, during which clients could not renew.
 
 `now` is the process's monotonic time and `at` is wall-clock time, both in seconds. Temporary
-overrides use a separate timer in `intents`, because they cannot be renewed and so need no restart.
+overrides use a separate timer in `timed_changes`, because they cannot be renewed and so need no restart.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ LockTimerKey = tuple[str, str, int]  # (lock name, request, fencing token or 0 w
 
 
 class TimerSet(Generic[ItemT]):
-    """The deadlines of one kind of item. Expiry is delayed by `gather` seconds for batching."""
+    """The deadlines of one kind of item. Expiry is delayed by `batch_window` seconds for batching."""
 
     def __init__(self, batch_window: float = 0.0) -> None:
         self.deadlines: dict[ItemT, float] = {}

@@ -1,5 +1,5 @@
 """
-The immutable values stored in the registry. `plain` converts them to and from JSON.
+The immutable values stored in the registry. `serialize` converts them to and from JSON.
 
 Building, comparing and serialising a value must be deterministic, because the same commands must
 produce the same bytes on every member. Mappings preserve insertion order.
@@ -73,7 +73,7 @@ class BackendEntry:
         until: The wall-clock time at which a temporary override ends.
         back: The field values to restore at `until`.
         networks: The networks that its endpoints must be in, if it was added with a register token.
-            See `ipc.reach`.
+            See `ipc.dial_policy`.
     """
 
     address: str

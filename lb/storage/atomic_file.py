@@ -121,7 +121,7 @@ class CorruptFileError(Exception):
 
 
 def encode_checksummed(version: int, body: Any) -> bytes:
-    """Serialise `body` as JSON with a checksum and the format version `version`."""
+    """Serialise `body` as JSON with a checksum and the format `version`."""
     data = orjson.dumps(body)
     return b'{"format":%d,"crc":"%08x","body":%b}\n' % (version, _checksum(version, data), data)
 

@@ -1,7 +1,7 @@
 """
 The on-disk format of the write-ahead log: segments, frames and records.
 
-This module only encodes and decodes bytes; `storage` does the I/O.
+This module only encodes and decodes bytes; `log_store` does the I/O.
 
 A segment is a fixed-size, pre-zeroed file with a header in its first sector, followed by frames. A
 frame holds everything that one fdatasync makes durable. It starts on a sector boundary, so writing

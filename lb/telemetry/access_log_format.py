@@ -10,7 +10,7 @@ A template is text with fields in braces, such as
     {client} "{method} {path}" {status} {duration_ms} {header:user-agent}
 
 The fields are those of the JSON format, plus `endpoint` (the address of the last attempt), `time`
-and `protocol` (as in the combined format), `redact_target` (path and query as sent), `body_out`
+and `protocol` (as in the combined format), `target` (path and query as sent), `body_out`
 (the body's part of `bytes_out`), `user_agent`, `referer` and `header:NAME`. `{{` and `}}` are
 literal braces. An empty or missing value is written as `-`. Values may contain spaces, so quote
 such fields.

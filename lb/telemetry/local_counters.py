@@ -25,7 +25,7 @@ class SlotCache(dict[K, int], Generic[K]):
     """
     Maps a label value to its counter's slot, creating the counter on first use.
 
-    The counters in `at_once` are created immediately, at 0, so that their first burst appears as an
+    The counters in `preallocate` are created immediately, at 0, so that their first burst appears as an
     increase and not as the start of a series.
     """
 

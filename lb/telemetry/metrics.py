@@ -333,8 +333,8 @@ class MetricsSnapshot:
     """
     A snapshot of all workers' metrics, summed at construction or at the last `refresh`.
 
-    `former` holds the blocks from before an upgrade, from which no worker removes obsolete series.
-    Such a series is included only while a current worker also has it, or `exists` returns its
+    `retired` holds the blocks from before an upgrade, from which no worker removes obsolete series.
+    Such a series is included only while a current worker also has it, or `live_owners` returns its
     names.
 
     A query sums over the labels that it omits. The first query for a name and set of labels groups

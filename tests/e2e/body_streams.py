@@ -1,7 +1,7 @@
 """
 Client and backend processes that stream a huge body without buffering it.
 
-Run as a script: `flows.py ROLE PROGRESS HOW [PORT]`. The receiver starts reading when a line
+Run as a script: `body_streams.py ROLE PROGRESS HOW [PORT]`. The receiver starts reading when a line
 arrives on its stdin. Each process records the bytes transferred so far in the file PROGRESS.
 """
 

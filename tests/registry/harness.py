@@ -93,7 +93,7 @@ def check(before: Registry, after: Registry, reply: Reply) -> None:
     """Assert the invariants that hold after every command."""
     assert reply.revision == after.revision or reply.repeated
     raised = after.revision - before.revision
-    assert raised in (0, 1) or raised >= REVISION_BUMP  # See `renumbering`.
+    assert raised in (0, 1) or raised >= REVISION_BUMP  # See `revision_bump`.
     assert (reply.refusal is not None) == (reply.outcome is Outcome.REFUSED)
     assert registry_from_dict(json_round_trip(to_dict(after))) == after
     for entry in after.upstreams.values():

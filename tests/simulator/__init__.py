@@ -3,7 +3,7 @@ Deterministic simulation of a cluster in one thread: consensus core, storage cod
 
 Suggested reading order:
 
-- `agenda`: virtual time.
+- `scheduler`: virtual time.
 - `plan`: the scenario that a seed generates.
 - `network`, `faults`: fault injection.
 - `member`, `machine`, `clients`: an instance, its state machine, and its clients.

@@ -7,7 +7,7 @@ including log and snapshots, and simulates only the clock, network and disk. Mem
 
 The invariants, by the names under which they catch mutants:
 
-- `reads are fresh`: after `confirm`, the registry includes every write acknowledged before the
+- `reads are fresh`: after `read_barrier`, the registry includes every write acknowledged before the
   call.
 - `replies are truthful`: an acknowledged write exists at its revision, and a refused write is never
   applied.

@@ -314,7 +314,7 @@ def test_returning_series_is_not_evicted(memory: int, monkeypatch: pytest.Monkey
     meters = MetricsWriter(memory)
     count_route(meters, "a")
     meters.set_live_owners(set(), 0.0)
-    count_route(meters, "a")  # This happens in the tick before `keep` is called.
+    count_route(meters, "a")  # This happens in the tick before `set_live_owners` is called.
     for i in range(20):
         count_route(meters, f"new-{i}")
     assert MetricsSnapshot([memory]).total("lb_requests_total", route="a") == 2

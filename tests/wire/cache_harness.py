@@ -57,7 +57,7 @@ def age_cache(proxy: Proxy, seconds: float = 3600.0) -> None:
     """Age all cached responses by `seconds`."""
     for place in proxy.server.config.cache.store.slots.values():
         for kept in place.entries:
-            # Backdating `asked` instead could give a time before boot on a freshly started machine.
+            # Backdating `fetched_at` instead could give a time before boot on a freshly started machine.
             kept.freshness = kept.freshness._replace(age=kept.freshness.age + seconds)
 
 

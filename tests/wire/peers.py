@@ -2,7 +2,7 @@
 HTTP/1.1 and HTTP/2 clients and backends with one interface, so that a test covers both.
 
 They use `h11` and `h2`, and share no code with Accord. Clients have the interface of
-`http2.kit.Client`. A backend calls a handler with each request, as an `ReceivedRequest`.
+`http2.harness.Client`. A backend calls a handler with each request, as a `ReceivedRequest`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PATIENT = UpstreamTimeouts(connect=30.0)
 
 
 class Http1Client:
-    """An HTTP/1.1 client with the interface of `http2.kit.Client`, one request at a time."""
+    """An HTTP/1.1 client with the interface of `http2.harness.Client`, one request at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock

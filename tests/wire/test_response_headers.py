@@ -110,7 +110,7 @@ def test_replacing_a_response_keeps_the_backend_connection(octets: bytes, waits:
 
 @pytest.mark.parametrize("cookie", ["a=1", "uid=", 'uid=""'])
 def test_clients_without_the_split_cookie_are_split_by_address(cookie: str) -> None:
-    """Without the cookie, the split behaves as with `parse_client_ip`."""
+    """Without the cookie, the split behaves as with `client_ip`."""
     split = Route("all", split=(("app", 0.5), ("none", 0.5)), split_by="cookie:uid")
     listener = Listener("web", ("127.0.0.1:0",))
     with (

@@ -233,7 +233,7 @@ class _Handshake:
         return greeting
 
     def _compute_proof(self, secret: bytes, role: bytes) -> bytes:
-        """Return the transcript's HMAC for the role `role`: b"dialer" or b"answerer"."""
+        """Return the transcript's HMAC for `role`: b"dialer" or b"answerer"."""
         sizes = struct.pack("<II", len(self._hello), len(self._welcome))
         transcript = hashlib.sha256(sizes + self._hello + self._welcome + self._certificate).digest()
         return hmac.digest(secret, _LABEL + role + transcript, "sha256")

@@ -45,8 +45,8 @@ class PeerListener:
     Accepts connections and supervises each until its handshake completes or fails.
 
     Args:
-        make: Creates a connection, given the remote host and the local certificate's fingerprint.
-        say: Takes (cause, host, text) and logs the text once per cause and host.
+        make_connection: Creates a connection, given the remote host and the local certificate's fingerprint.
+        log_once: Takes (cause, host, text) and logs the text once per cause and host.
     """
 
     def __init__(

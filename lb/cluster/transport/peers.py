@@ -10,7 +10,7 @@ connection is open, messages are sent on the inbound one.
 
 An RPC to an address, for an instance that is not a member yet, uses a separate connection.
 
-This module does not interpret messages or decide membership. The `admits` callback decides which
+This module does not interpret messages or decide membership. The `rejection_reason` callback decides which
 peers are accepted.
 """
 
@@ -110,11 +110,11 @@ class PeerTransport:
     Args:
         claim: Returns the local identity for each handshake. If its cluster or member ID changes,
             existing connections are reopened.
-        hear: Receives the sender's member ID and an encoded message. All messages from one read are
+        on_message: Receives the sender's member ID and an encoded message. All messages from one read are
             delivered in one loop iteration. Raising AccordError closes the connection.
         methods: The RPC handlers, by name.
-        admits: Returns the reason to reject a peer, or an empty string.
-        gone: Receives the ID of a member whose address refuses connections.
+        rejection_reason: Returns the reason to reject a peer, or an empty string.
+        on_gone: Receives the ID of a member whose address refuses connections.
     """
 
     def __init__(

@@ -6,7 +6,7 @@ queries the other members. If none has a newer certificate, the instance takes t
 that hostname, queries them again, and places the order. Members also share the CA's refusals,
 because the CA counts failures towards its rate limits.
 
-`acme_order` talks to the CA, the workers serve the challenges, and `certificates` loads the files
+`order` talks to the CA, the workers serve the challenges, and `certificates` loads the files
 that this module writes.
 """
 

@@ -124,7 +124,7 @@ class BufferStore:
     """
     A FIFO queue for the bytes of one message.
 
-    `wake` is called when a disk operation completes, and `lost` when a disk read fails.
+    `on_progress` is called when a disk operation completes, and `on_read_error` when a disk read fails.
 
     The bytes are in this order: `_consumed` and `_pieces` in memory, the file from offset
     `_read_offset`, and `_unwritten`, which waits to be written. While `replayable` is set, consumed

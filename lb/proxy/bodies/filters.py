@@ -50,7 +50,7 @@ class ResponseFilter:
         """Handle a failed attempt. A retry may follow if no headers have been passed on."""
         self.next_filter.fail_attempt(failure, detail)
 
-    # Events from the client. Its data goes first to the exchange's `inlet`, if there is one.
+    # Events from the client. Its data goes first to the exchange's `request_filter`, if there is one.
 
     def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
         """Handle request body bytes or tunnel data."""

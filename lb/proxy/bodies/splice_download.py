@@ -25,7 +25,7 @@ class Splice:
     """
     One body being spliced.
 
-    `moved` is called with the number of bytes read from the backend. `ended` is called with None
+    `on_progress` is called with the number of bytes read from the backend. `on_end` is called with None
     once the whole body is in the client's socket, with an OSError if reading from the backend
     fails, or with an EOFError if the backend closes early.
     """

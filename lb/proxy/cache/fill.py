@@ -72,7 +72,7 @@ class CacheFill(ResponseFilter):
     """
     Forwards a backend's response, and stores a copy if it is cacheable.
 
-    `old` is a stale entry for the same request, if there is one. The request is made conditional to
+    `stale` is a stale entry for the same request, if there is one. The request is made conditional to
     revalidate it (RFC 9111 4.3), and it may be served if the backend fails (RFC 5861 4).
     """
 

@@ -99,7 +99,7 @@ class PurgeLog:
         """
         Whether a cached response has been purged.
 
-        `sequence` is the value of `self.number` when its fetch started. `host` must be in lower
+        `sequence` is the value of `self.sequence` when its fetch started. `host` must be in lower
         case and without a port, and `path` must be normalised, as for route matching.
         """
         if sequence < self._oldest_valid:

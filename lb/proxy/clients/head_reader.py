@@ -1,5 +1,5 @@
 """
-A read strategy that lets splice(2) forward large uploads (see `passing`).
+A read strategy that lets splice(2) forward large uploads (see `splice_upload`).
 
 An ordinary first read takes everything in the socket buffer, which leaves nothing to splice.
 """

@@ -98,7 +98,7 @@ class RequestPhase(Enum):
     CLOSED = "closed"
 
 
-# Aliases that avoid an enum attribute lookup on the hot path (see `backend_http1`).
+# Aliases that avoid an enum attribute lookup on the hot path (see `backends.http1`).
 _IDLE: Final = RequestPhase.IDLE
 _HEAD: Final = RequestPhase.HEAD
 _BODY: Final = RequestPhase.BODY

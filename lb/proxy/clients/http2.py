@@ -67,10 +67,10 @@ CLOSE_WAIT_S: Final = 2.0  # time for the client to close after the final GOAWAY
 # arrive only after a WINDOW_UPDATE, one round trip later.
 RESET_DELAY_S = 1.0
 RESET_DELAY_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
-# A reset costs one token of `engine.RESETS` at first, and nothing once its request has run for this
+# A reset costs one token of `RESET_RATE_LIMIT` at first, and nothing once its request has run for this
 # long: from then on the limit on concurrent streams keeps the rate down.
 RAPID_RESET_S: Final = 0.1
-CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `engine.NUISANCES`
+CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `CONTROL_RATE_LIMIT`
 LONG_HEAD_COST: Final = 10.0
 
 
@@ -771,7 +771,7 @@ class Http2Connection(Http2Socket):
         self._head, self._fields = None, ()
 
     def kill(self, outcome: str) -> None:
-        """Close immediately. In-flight requests get the outcome `outcome`."""
+        """Close immediately. In-flight requests end with `outcome`."""
         if self.end_reason or self.write_paused:
             self._abort_exchanges(outcome)
             self._transport.abort()  # The client would not read a GOAWAY.
@@ -812,7 +812,7 @@ class Http2Connection(Http2Socket):
             self.write()
 
     def terminate(self, reason: str, outcome: str = "client_closed") -> None:
-        """Send GOAWAY and close. In-flight requests get the outcome `outcome`."""
+        """Send GOAWAY and close. In-flight requests end with `outcome`."""
         if self.end_reason:
             return
         code = ErrorCode.NO_ERROR
@@ -844,7 +844,7 @@ class Http2Connection(Http2Socket):
             transport.write_eof()
 
     def _abort_exchanges(self, outcome: str) -> None:
-        """Abort all exchanges with the outcome `outcome`, and free their buffers."""
+        """Abort all exchanges with `outcome`, and free their buffers."""
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self._waiting.clear()

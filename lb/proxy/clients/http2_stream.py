@@ -1,7 +1,7 @@
 """
 One stream of a client's HTTP/2 connection, presented to an exchange as a `Client`.
 
-State that streams share (the socket, write order, flood limits, GOAWAY) is in `client_http2`.
+State that streams share (the socket, write order, flood limits, GOAWAY) is in `clients.http2`.
 """
 
 from __future__ import annotations

@@ -235,7 +235,7 @@ class PluginChain:
         Run the `on_request` hooks of the plugins after index `after`.
 
         Return None if all of them pass, or else the first reply or awaitable. An awaitable belongs
-        to the plugin at index `req.asked`. To continue once it finishes, pass that index as
+        to the plugin at index `req.request_index`. To continue once it finishes, pass that index as
         `after`.
         """
         state: RequestState = req  # The same object, typed for faster attribute access.

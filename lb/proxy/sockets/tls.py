@@ -86,7 +86,7 @@ class TlsPhase(Enum):
     CLOSED = "closed"  # closed by either side, or the handshake failed
 
 
-# Aliases that avoid an enum attribute lookup on the hot path (see `backend_http1`).
+# Aliases that avoid an enum attribute lookup on the hot path (see `backends.http1`).
 _HANDSHAKING, _OPEN, _CLOSED = TlsPhase.HANDSHAKING, TlsPhase.OPEN, TlsPhase.CLOSED
 
 

@@ -20,7 +20,7 @@ PENDING_JOBS_MAX: Final = 1_000  # queued jobs; callers check `pending`, or queu
 
 class DiskThreads:
     """
-    Runs jobs in up to `most` threads, which are started on demand.
+    Runs jobs in up to `threads_max` threads, which are started on demand.
 
     Each job's return value or OSError is delivered on the event loop. Callers must limit the number
     of queued jobs.
