@@ -212,16 +212,19 @@ def _check_plugin(entry: PluginEntry) -> Iterator[Ineffective]:
 def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[Ineffective]:
     """Check a bundled plugin against the route that it is on."""
     upstreams = [config.upstream[name] for name in route.upstream_names()]
-    is_last = entry is route.plugins[-1]  # Otherwise later plugins see the rewritten request.
+    # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
+    only_rewrites = (
+        entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings
+    )
     if entry.use == "sticky" and not upstreams:
         yield Ineffective((), "the sticky plugin has no effect on a route without an upstream", _REMOVE)
-    elif entry.use == "rewrite" and is_last and route.respond is not None:
+    elif only_rewrites and route.respond is not None:
         yield Ineffective(
             (),
             "the rewrite plugin has no effect on a fixed response",
             "remove it; to redirect to a rewritten path, use the redirect plugin",
         )
-    elif entry.use == "rewrite" and is_last and "host" in entry.settings:
+    elif only_rewrites and "host" in entry.settings:
         if upstreams and all(each.host_header != "preserve" for each in upstreams):
             yield _no_effect(
                 "host", "here, because the upstream's host_header replaces it", "remove one of them"

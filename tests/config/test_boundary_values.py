@@ -150,6 +150,7 @@ def candidates(field: FieldInfo) -> list[Any]:
     """Return the boundary values of a field, in each shape that its type has."""
     kinds = list(_flatten_annotations((*field.metadata, field.annotation)))
     names_file = any(isinstance(kind, FileName) for kind in kinds)
+    values: list[Any]
     values = ["", ".", "a", "a.pem", "a.key", "é\n", LONG] if names_file else [*STRINGS, *URL_PATHS]
     for kind in kinds:
         if isinstance(kind, LogOutput):  # Logging must not change the files that other keys read.
