@@ -28,6 +28,11 @@ class ApiServerUrl(ValueType):
                 f"{quote_value(text)} is not an http:// or https:// URL",
                 "`kubectl cluster-info` prints the URL of the API server",
             )
+        if "?" in text or "#" in text or "@" in urlsplit(text).netloc:
+            raise value_error(
+                "the URL of the API server must not have a user name, a query or a fragment",
+                "remove that part; Accord authenticates with token_file",
+            )
         return text.rstrip("/")
 
 

@@ -295,7 +295,7 @@ class KubernetesClient:
         ca_pem = b""
         # `kubectl proxy` uses plain HTTP and adds the credentials itself.
         if url.startswith("https:") or os.path.exists(settings.token_file):
-            headers["Authorization"] = f"Bearer {_read_file(settings.token_file).decode().strip()}"
+            headers["Authorization"] = f"Bearer {_read_token(settings.token_file)}"
         if url.startswith("https:"):
             ca_pem = _read_file(settings.ca)
         try:
@@ -396,6 +396,14 @@ def _explain_no_slices(service: Service, spec: Spec | None) -> str:
         name = str(spec.get("externalName"))[:REASON_MAX]
         return f'service {service.name} has type ExternalName and no pods: use the address "{name}:PORT"'
     return f"service {service.name} has no EndpointSlices: check that it has a selector"
+
+
+def _read_token(path: str) -> str:
+    """Read a bearer token. Raise LookupFailedError, without quoting the file, if it has none."""
+    token = _read_file(path).strip().decode("latin-1")
+    if not (token.isascii() and token.isprintable()):
+        raise LookupFailedError(0, f"{path} does not contain a token, which must be one line of ASCII")
+    return token
 
 
 def _read_file(name: str) -> bytes:

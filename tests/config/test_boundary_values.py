@@ -94,8 +94,9 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "route.respond": {"route": {"x": {"upstream": None, "respond": {"status": 200}}}},
     **{
         f"route.{key}": {"route": {"x": {"upstream": None, "files": "."}}}
-        for key in ("fallback", "cache_control", "types", "external_symlinks")
+        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal")
     },
+    "route.x_accel_redirect": {"route": {"a": {"path": "/a", "files": ".", "internal": True}}},
     "upstream.hash_key": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.health": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.health.service": {"upstream": {"x": {"health": {"type": "grpc"}}}},

@@ -82,6 +82,8 @@ def config_with(settings: str) -> str:
         ("u.health = { path = '/', interval = '0.1ms' }", "too short"),
         ("u.host_header = '::1'", "is not a host"),
         ("kubernetes.server = 'http://['", "is not an http:// or https:// URL"),
+        ("kubernetes.server = 'https://a.example/?a'", "must not have a user name, a query"),
+        ("kubernetes.server = 'http://127.0.0.1@example'", "must not have a user name, a query"),
         ("acme.directory = 'https://'", "is not an https:// URL"),
         (CLUSTER + "cluster.join = 'srv://_lb._tcp.example'", "not a valid member address"),
         # Fields that only Accord's own processes exchange.

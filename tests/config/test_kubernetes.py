@@ -15,9 +15,7 @@ def warns(folder: ConfigDir, server: str, more: str = 'token_file = "cluster.tok
     return any("sent unencrypted" in each for each in loaded.warnings)
 
 
-@pytest.mark.parametrize(
-    "host", ["10.0.0.1:8080", "api.example", "[2001:db8::1]", "localhost.example", "127.0.0.1@example"]
-)
+@pytest.mark.parametrize("host", ["10.0.0.1:8080", "api.example", "[2001:db8::1]", "localhost.example"])
 def test_a_token_for_a_remote_http_server_is_warned_about(folder: ConfigDir, host: str) -> None:
     assert warns(folder, f"http://{host}")
     assert not warns(folder, f"https://{host}")

@@ -328,3 +328,16 @@ async def test_external_name_service_is_explained(monkeypatch: pytest.MonkeyPatc
         api.slices, api.spec = [], {"type": "ExternalName", "externalName": "db.example"}
         with pytest.raises(NoSuchNameError, match=r'use the address "db\.example:PORT"'):
             await anext(answers)
+
+
+@pytest.mark.parametrize("content", [b"\xff", b"apiVersion: v1\nkind: Config\n"])
+def test_a_token_file_without_a_token_fails_the_lookup(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "token").write_bytes(content)
+    client = KubernetesClient()
+    client.configure(Kubernetes(server="http://127.0.0.1:1", token_file=str(tmp_path / "token")))
+
+    async def look_up() -> None:
+        await anext(client.watch_service(WEB))
+
+    with pytest.raises(LookupFailedError, match="does not contain a token"):
+        asyncio.run(look_up())
