@@ -27,7 +27,7 @@ README_LINES_MAX = 130
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"`make ([a-z-]+)")
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-SITE = '[listener.other]\naddress = ":80"\n[route.other]\nrespond = { status = 404 }\n'
+SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
 FAULT = re.compile(r"^\| (\d+) \|", re.MULTILINE)
 FRAGMENT = re.compile(r"[a-z0-9-]+\.(security|breaking|feature|fix|speed)\.md")
 
