@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Final
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiResponse, ProblemError, api_path, find_admin, send_write
 from lb.cli.completion import backend_names, upstream_names
 from lb.cli.events import format_admin_state
@@ -184,13 +185,13 @@ def show(upstream: str | None, consistent: bool, view: str | None) -> None:
 backend.add_command(show, "list")
 
 
-def _print_upstreams(data: dict[str, Any], view: str | None) -> None:
+def _print_upstreams(data: api.Upstreams, view: str | None) -> None:
     for each in data["upstreams"]:
         echo(f"{each['name']}:")
         _print_upstream(each, view)
 
 
-def _print_upstream(data: dict[str, Any], view: str | None) -> None:
+def _print_upstream(data: api.Upstream, view: str | None) -> None:
     if data["panic"]:
         echo_err("panic mode: too few backends are healthy, so health status is ignored")
     if view:
@@ -201,8 +202,8 @@ def _print_upstream(data: dict[str, Any], view: str | None) -> None:
     for each in data["backends"]:
         if each.get("changed") and (each["state"] != "active" or each.get("until")):
             echo_err(f"{each['name'] or each['address']} is {format_admin_state(each)}")
-    for each in data["leaving"]:
-        echo_err(f"being removed: {each['address']}, {each['in_flight']} requests in flight")
+    for removed in data["leaving"]:
+        echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
 
 
 @upstream.command()
@@ -486,15 +487,15 @@ def print_write_result(response: ApiResponse, message: str) -> None:
     print_result(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
 
 
-def _warn_if_not_applied(data: dict[str, Any]) -> None:
+def _warn_if_not_applied(data: api.WriteResult) -> None:
     if behind := data.get("behind"):
         echo_err(f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}")
     if unreachable := data.get("unreachable"):
         echo_err(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
     if behind or unreachable:
         return
-    entry = data.get("backend") or {}
-    if "expires" in entry and entry["reason"]:  # The response format for register tokens.
+    entry = data.get("backend")
+    if entry and "expires" in entry and entry["reason"]:  # The response format for register tokens.
         echo_err(f"the backend receives no traffic: {entry['reason']}")
     elif not data["routed"]:
         echo_err("committed, but not yet applied by all workers; run `lb status` to see why")
@@ -561,14 +562,14 @@ def _fields_from_options(options: dict[str, Any]) -> dict[str, Any]:
     return body | ({"labels": dict(options["labels"])} if options["labels"] else {})
 
 
-def format_health(entry: dict[str, Any]) -> str:
+def format_health(entry: api.Backend) -> str:
     """Return a backend's health for display. Being forced or ejected takes precedence."""
     if entry.get("forced"):
         return f"forced {entry['forced']}"
     return "ejected" if entry.get("ejected") else str(entry["health"])
 
 
-def _backend_row(entry: dict[str, Any]) -> tuple[str, ...]:
+def _backend_row(entry: api.Backend) -> tuple[str, ...]:
     latency = entry["latency_ms"]
     return (
         entry["name"] or entry["address"],
@@ -586,9 +587,9 @@ def _backend_row(entry: dict[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _print_cluster_view(data: dict[str, Any]) -> None:
+def _print_cluster_view(data: api.Upstream) -> None:
     """Print each member's view of each backend, and list unresponsive or lagging members."""
-    members: dict[str, dict[str, Any]] = data["members"]
+    members = data["members"]
     headers = ("BACKEND", "WEIGHT", "STATE", *members)
     rows = []
     for each in data["backends"]:
@@ -606,11 +607,11 @@ def _print_cluster_view(data: dict[str, Any]) -> None:
             )
 
 
-def format_member_view(view: dict[str, Any] | None) -> str:
+def format_member_view(view: api.BackendView | None) -> str:
     """Format one member's view of a backend."""
     if not view or not view.get("health"):
         return "-"
-    health = view["health"] if view["usable"] else f"unusable: {view['reason']}"
+    health = str(view["health"]) if view["usable"] else f"unusable: {view['reason']}"
     return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import api_path, find_admin, send_write
 from lb.cli.backends import print_write_result
 from lb.cli.events import format_actor
@@ -44,7 +43,7 @@ def list_clients() -> None:
     print_result(data, lambda: _print_clients(data))
 
 
-def _print_clients(data: dict[str, Any]) -> None:
+def _print_clients(data: api.Clients) -> None:
     rows = [
         (
             entry["client"],
@@ -99,7 +98,7 @@ def _block_path(client: str) -> str:
     return api_path("v1", "clients", client, "block")
 
 
-def _format_block(block: dict[str, Any] | None) -> str:
+def _format_block(block: api.ClientBlock | None) -> str:
     if block is None:
         return "-"
     return f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}".rstrip()

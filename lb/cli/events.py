@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -252,7 +252,7 @@ def _format_field(name: str, value: Any) -> str:
     return f"{name} {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
 
 
-def format_admin_state(backend: dict[str, Any]) -> str:
+def format_admin_state(backend: Mapping[str, Any]) -> str:
     """Describe a backend's administrative state: its age, author, note and expiry."""
     if not (changed := backend.get("changed")):
         return str(backend["state"])
