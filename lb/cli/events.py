@@ -263,7 +263,7 @@ def format_admin_state(backend: Mapping[str, Any]) -> str:
     return f"{text}; is this still intended?" if age > STALE_STATE_S else text
 
 
-def format_actor(by: dict[str, Any]) -> str:
+def format_actor(by: Mapping[str, Any]) -> str:
     """Format the author of a write, for example `(ops via a: more load)`."""
     actor = by.get("token") or by.get("source") or ""
     via = f" via {by['member']}" if by.get("member") else ""

@@ -159,7 +159,8 @@ def change_backends(call: GeneratedClient) -> None:
 
 
 def change_traffic(call: GeneratedClient) -> None:
-    call("put_splits_name", "shop", body={"shares": {"app": "50%", "other": "50%"}})
+    call("put_splits_name", "shop", body={"shares": {"app": "80%", "other": "20%"}})
+    assert call("patch_splits", body={"splits": {"shop": {"app": "50%", "other": "50%"}}}).revision
     assert call("get_splits").splits[0].shares["app"] == "50%"
     assert call("get_status").splits[0].shares["app"] == 0.5
     call("put_clients_client_block", "203.0.113.0/24", for_="1m")
@@ -170,7 +171,7 @@ def change_traffic(call: GeneratedClient) -> None:
         call("post_explain", body={"method": "GET", "url": f"http://shop/{path}", "headers": [["A", "b"]]})
         for path in ("shop", "nowhere", "cached")
     )
-    assert (split.route, unrouted.status, cached.cache[0].kept[0].status) == ("shop", 404, 200)
+    assert (split.route, unrouted.status, cached.cache[0].entry.status) == ("shop", 404, 200)
     failed = until(lambda: call("get_requests").requests, "a failed request")
     assert call("get_requests_id", failed[0].id).routes
     assert call("post_cache_purges", body={"tag": ["a", "b"]}).revision

@@ -37,20 +37,23 @@ class PluginResult(TypedDict):
 
 
 class CachedEntry(TypedDict):
-    """A cached response, which stays fresh for `left_s` more seconds."""
+    """A cached response, which stays fresh for `ttl_s` more seconds."""
 
     status: int
     age_s: int
-    left_s: int
+    ttl_s: int
     bytes: int
 
 
 class WorkerCacheState(TypedDict):
-    """One worker's cached responses for a URL, and its reasons for not caching any."""
+    """What one worker's cache would do. `reason` is why the last response was not cached."""
 
     worker: int
-    kept: list[CachedEntry]
-    reason: list[str]
+    upstream: str
+    result: str
+    detail: str
+    entry: CachedEntry | None
+    reason: str
 
 
 class Routing(TypedDict, total=False):
