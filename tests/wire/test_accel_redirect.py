@@ -15,7 +15,8 @@ from h2.events import RequestReceived
 
 from http2.harness import connect, h2_script
 from lb.model import Files, Respond, Route, RouteCache, Upstream
-from wire.harness import LISTENER, Origin, Proxy, read_response, response, response_script
+from wire.cache_harness import age_cache, await_background
+from wire.harness import LISTENER, Connection, Origin, Proxy, read_response, response, response_script
 from wire.plugin_harness import install
 from wire.test_static_files import WATCHING, ask
 
@@ -145,3 +146,23 @@ def test_trusted_proxy_receives_the_header_unless_the_route_handles_it(routes: l
             assert (status, fields["x-accel-redirect"]) == (200, "/protected/a.pdf")
         assert len(origin.requests) == 2
         assert ask(proxy, "/")[2] == CONTENT
+
+
+@pytest.mark.parametrize("length", [b"0", b"300000"])
+def test_background_revalidation_does_not_store_the_file(routes: list[Route], length: bytes) -> None:
+    policy = b"Cache-Control: public, max-age=60, stale-while-revalidate=99999"
+    redirect = b"HTTP/1.1 200 OK\r\n%b\r\n%b\r\nContent-Length: %b\r\n\r\n" % (policy, REDIRECT, length)
+    responses = [response(b"page", policy), redirect, response(b"denied", status=b"403 Forbidden")]
+
+    def script(connection: Connection, _: int) -> None:
+        while connection.request() is not None:
+            connection.send(responses.pop(0))
+
+    routes[0] = replace(routes[0], cache=RouteCache())
+    with Origin(script) as origin, Proxy([origin], routes=routes) as proxy:
+        proxy.install(replace(proxy._plans, cache_memory=64 << 20))
+        assert ask(proxy, "/")[2] == b"page"
+        age_cache(proxy, 120)
+        assert ask(proxy, "/")[2] == b"page"
+        await_background(proxy)
+        assert ask(proxy, "/")[::2] == (403, b"denied")
