@@ -27,7 +27,7 @@ from proxy_configs import BenchError, free_port, program
 
 SUITE = "https://github.com/http-tests/cache-tests"
 COMMIT = "b55b8bda3dbb8c927c04e85bd8d496a8caa3e4ba"
-PASSED_MIN = 147  # Minimum number of required tests that must pass.
+PASSED_MIN = 148  # Minimum number of required tests that must pass.
 START_S = 20
 RUN_S = 600
 

@@ -595,6 +595,8 @@ class Exchange(FilterExchange):
 
     def _intercept_accel_redirect(self, head: ResponseHead) -> None:
         """Insert the filter that replaces this response, unless a proxy in front is to do that."""
+        if isinstance(self._client, AbsentClient):
+            return  # A background fetch has no client for the file.
         redirects = self._route.accel_redirects
         if redirects.enabled or not self.client_info.trusted:
             # A file needs no buffering, which would only copy it to another file.

@@ -226,6 +226,15 @@ def test_withdrawn_page_is_no_longer_served_stale(gone: bytes) -> None:
         assert body(ask(proxy)) == b"gone"
 
 
+def test_background_fetch_does_not_follow_x_accel_redirect(caplog: pytest.LogCaptureFixture) -> None:
+    with stale_page() as (proxy, _, responses):
+        ask(proxy)
+        responses.put(response(b"", STALE, b"X-Accel-Redirect: /private/file"))
+        await_background(proxy)
+        assert not proxy.server.config.cache.store._order
+        assert "X-Accel-Redirect" not in caplog.text
+
+
 def test_failing_backend_is_not_asked_for_every_stale_hit() -> None:
     with stale_page() as (proxy, origin, responses):
         ask(proxy)

@@ -264,7 +264,7 @@ class CacheView:
         return {"result": result, "detail": detail, "entry": described, "reason": slot.reason}
 
     def _miss_detail(self, slot: CacheSlot, identity: IdentityKey, stale: CacheEntry | None) -> str:
-        """Say why none of a key's entries serves a request."""
+        """Return the reason why none of a key's entries serves a request."""
         if stale is not None:
             return "the cached response has expired, and the request waits for the backend"
         entries = [each for each in tuple(slot.entries) if self.shared.check_valid(each)]

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from lb.proxy.cache.store import CacheSlot
 
 PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
-# These may concern only one client, or mean that the resource is no longer available to anybody.
+# These may concern only one client, or mean that the resource is no longer available to any client.
 DENIED_STATUSES: Final = frozenset({401, 403, 451})
 TOO_MANY_REQUESTS: Final = 429
 BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
