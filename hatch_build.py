@@ -59,6 +59,7 @@ EXCLUDED: Final = {
     ),
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
     "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
+    "lb/http/value_list.py": "mypyc cannot compile a subclass of list",
 }
 # The modules that every member runs for a cluster write. They form a separate library that keeps
 # its asserts, because a member in an impossible state must stop.

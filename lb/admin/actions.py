@@ -74,7 +74,7 @@ class ActionHandlers:
         stopping = self._instance.status().stopping
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
-        result = await add_file_lookup(result, decoded.config, query.values())
+        result = await add_file_lookup(result, decoded.config, query.values().get)
         changes = None
         if uses := listed_plugin_uses(result, decoded.config):
             code = self._instance.config.plugins.code

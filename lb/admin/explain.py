@@ -21,7 +21,7 @@ from lb.config.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
-from lb.http.value_patterns import RequestValues, ValueLookup
+from lb.http.value_patterns import RequestValues
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.model import UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
@@ -43,14 +43,14 @@ class ExplainRequest:
     listener: str = ""
     client: str = ""
 
-    def values(self) -> ValueLookup:
+    def values(self) -> RequestValues:
         """Return the lookup for headers, cookies and query parameters that a worker would use."""
         headers = list(self.headers)
         url = urlsplit(self.url if "://" in self.url or self.url[:1] == "/" else f"//{self.url}")
         if url.netloc and not any(name.lower() == "host" for name, _ in headers):
             headers.append(("Host", url.netloc.rpartition("@")[2]))
         block = "".join(f"\r\n{name}: {value}" for name, value in headers).encode(errors="replace")
-        return RequestValues(block, encode_non_ascii(f"/?{url.query}".encode(errors="replace"))).get
+        return RequestValues(block, encode_non_ascii(f"/?{url.query}".encode(errors="replace")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ def explain_request(
         because = "the client is temporarily blocked; see `lb client list`"
         return result | {"answer": "refuse", "status": 403, "reason": because}
 
-    values = request.values()
+    values = request.values().get
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
     try:
         path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
@@ -137,7 +137,7 @@ def explain_request(
             {"name": reason.route, "matches": reason.matches, "reason": reason.reason}
             for reason in router.explain(*route_args)
         ]
-        match = router.route(*route_args)
+        match = router.route_request(listener.name, host, path, request.method, request.values())
     except ClientError as error:
         return result | {"answer": "refuse", "status": error.status, "reason": error.message}
     result |= _explain_match(match, listener)

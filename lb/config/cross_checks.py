@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from lb.config.addresses import Address, parse_backend_address, parse_listen_address
 from lb.config.ineffective import find_ineffective_settings, unused_section_warnings
-from lb.config.lint_auth_bypass import build_match_routes, find_auth_bypasses
+from lb.config.lint_auth_bypass import build_match_routes, find_auth_bypasses, find_forgeable_conditions
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.schema import Cluster, Config, Listener, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
 from lb.http import routing
-from lb.http.file_guards import NON_AUTH_PLUGINS
+from lb.http.routing import NON_AUTH_PLUGINS
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
@@ -300,6 +300,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
     yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
+    yield from islice(find_forgeable_conditions(config), LISTED_MAX)
     bouncing = [
         f"route.{name}"
         for name, route in config.route.items()

@@ -14,7 +14,7 @@ from base64 import b64encode
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from lb.http.message import header_values
+from lb.http.message import ResponseHead, header_values
 from lb.net.cidr import Networks
 from lb.net.ip import UNIX, parse_client_ip
 
@@ -30,6 +30,10 @@ _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _HOST = re.compile(rb"[A-Za-z0-9._~:\[\]-]{1,255}")
 # Bytes that are escaped in X-Client-Cert-SAN, so that one name cannot pass for several.
 _SAN_ESCAPED = re.compile(rb'[^!-~]|[,"\\]')
+_VARY_LINE = re.compile(rb"\r\nvary:[^\r]*", re.IGNORECASE)
+_CERTIFICATE_HEADER = re.compile(
+    rb"(?<![^:, \t])(?:client-cert(?:-chain)?|x-client-cert-(?:san|subject))(?![^, \t])", re.IGNORECASE
+)
 
 
 class ClientCertificate:
@@ -61,6 +65,20 @@ class ClientCertificate:
 
 def _escape_byte(found: re.Match[bytes]) -> bytes:
     return b"\\" + found[0].hex().upper().encode()
+
+
+def generalise_certificate_vary(head: ResponseHead) -> ResponseHead:
+    """
+    Return `head` with `Vary: *` if it varies by a client certificate header (RFC 9440 2.4).
+
+    The client never sends these headers, so its cache would reuse the response for any certificate.
+    """
+    lines = head.fields.forwarded
+    if not any(map(_CERTIFICATE_HEADER.search, _VARY_LINE.findall(lines))):
+        return head
+    fields = head.fields.copy()
+    fields.forwarded = _VARY_LINE.sub(b"", lines) + b"\r\nVary: *"
+    return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
 
 class ClientInfo:

@@ -23,18 +23,13 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from lb.http.paths import normalise_path
-from lb.http.routing import Router, host_matches, path_matches
+from lb.http.routing import NON_AUTH_PLUGINS, Router, host_matches, path_matches
 from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import ValueLookup
 from lb.model import Files, Listener, PluginUse, Route, WorkerConfig
 
-# Bundled plugins that do not control access. Any other plugin is assumed to.
-NON_AUTH_PLUGINS: Final = frozenset((
-    "compress", "cors", "fault", "headers", "mirror", "rate_limit", "redirect", "request_id",
-    "rewrite", "sticky", "trace",
-))  # fmt: skip
 _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 
 

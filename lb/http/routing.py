@@ -34,13 +34,22 @@ from lb.http.paths import (
     normalise_path,
     strip_path_params,
 )
-from lb.http.value_patterns import PatternKind, ValueLookup, ValuePattern, mask_pattern
+from lb.http.value_patterns import PatternKind, RequestValues, ValueLookup, ValuePattern, mask_pattern
 from lb.model import Listener, Route
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
 )
 AMBIGUOUS_ENCODING: Final = "the path matches a different route if its punctuation is percent-decoded"
+AMBIGUOUS_VALUE: Final = (
+    "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
+    " protected route; send it once, and without unnecessary percent-encoding"
+)
+# Bundled plugins that do not control access. Any other plugin is assumed to.
+NON_AUTH_PLUGINS: Final = frozenset((
+    "compress", "cors", "fault", "headers", "mirror", "rate_limit", "redirect", "request_id",
+    "rewrite", "sticky", "trace",
+))  # fmt: skip
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
 
@@ -98,6 +107,18 @@ class Match:
         known = {(use.plugin, use.settings) for use in passed}
         return any((use.plugin, use.settings) not in known for use in self.route.plugins)
 
+    def is_bypassed_by(self, other: Match) -> bool:
+        """Whether `other` would forward a request that this route rejects or checks access for."""
+        if self.route is None or other.kind is not MatchKind.FORWARD:
+            return False
+        if self.route.respond is not None:
+            return self.route.respond.status >= 400
+        known = {(use.plugin, use.settings) for use in (other.route.plugins if other.route else ())}
+        return any(
+            use.plugin not in NON_AUTH_PLUGINS and (use.plugin, use.settings) not in known
+            for use in self.route.plugins
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class MatchExplanation:
@@ -128,6 +149,21 @@ class Router:
             )
             for listener in listeners
         }
+
+    def route_request(self, listener: str, host: str, path: str, method: str, values: RequestValues) -> Match:
+        """
+        Like `route`, but also consider the other readings of headers, cookies and query parameters.
+
+        Otherwise `?action=view&action=delete` could select a public route for `view`, although the
+        backend runs `delete`. Only a reading that leads to a protected route causes a ClientError,
+        because browsers do repeat cookies.
+        """
+        match = self.route(listener, host, path, method, values.get)
+        if values.used and match.kind is MatchKind.FORWARD:
+            for reading in values.other_readings():
+                if self.route(listener, host, path, method, reading).is_bypassed_by(match):
+                    raise ClientError(400, AMBIGUOUS_VALUE)
+        return match
 
     def route(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:
         """

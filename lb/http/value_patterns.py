@@ -2,20 +2,24 @@
 Matches the values of headers, cookies and query parameters against a route's patterns.
 
 Clients choose these values, so matching takes time linear in their length, and runs no Python code
-per value or per byte. Regular expressions use RE2, which never backtracks (decision 66).
+per value or per byte. The cost of a missing name or an exact pattern does not grow with the request,
+so a config can have thousands of them. Regular expressions use RE2, which never backtracks
+(decision 66).
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final
 
+from lb.http.header_policy import HOP_BY_HOP
 from lb.http.message import header_values
 from lb.http.paths import percent_decode
+from lb.http.value_list import Values
 
 # Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
 ValueLookup = Callable[[str], Sequence[str]]
@@ -26,6 +30,7 @@ REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length
 REGEX_REPEAT_MAX: Final = 64
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
 NAMES_CACHED_MAX: Final = 256  # Compiled patterns. The names come from the config.
+SEARCHES_MAX: Final = 4  # Names that are searched for in a request before all its names are indexed.
 
 _REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
 _COUNTED_REPEAT: Final = re.compile(r"(?<!\\x)\{([0-9]++)(?:,([0-9]*+))?\}")
@@ -34,6 +39,9 @@ _MEDIA_TYPE: Final = re.compile(r"(?:application|multipart|text)/[a-z+-]+")
 # A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
 _LITERAL_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})|%(?=0[Aa])")
 _TRAILING_BLANKS: Final = re.compile(rb"(?<![ \t])[ \t]++(?=\n)")
+_HEADER_NAME: Final = re.compile(rb"\n([^:\r]*+)")
+_COOKIE_NAME: Final = re.compile(rb";[ \t]*+([^;= \t]++)")
+_PARAMETER_NAME: Final = re.compile(rb"&([^&=]++)")
 
 
 class PatternKind(Enum):
@@ -64,7 +72,7 @@ class ValuePattern:
         self._regex: Any = None
         start = "\n" if kind in (PatternKind.EXACT, PatternKind.PREFIX) else ""
         end = "\n" if kind in (PatternKind.EXACT, PatternKind.SUFFIX) else ""
-        self._needle: str | None = start + text + end
+        self._needle: bytes | None = (start + text + end).encode(errors="replace")
         if kind is PatternKind.REGEX and _REGEX_SYNTAX.search(text):
             self._needle = None
 
@@ -77,11 +85,21 @@ class ValuePattern:
         """Whether any of the values matches. A value must not contain a line feed."""
         if not values:
             return False
-        lines = "\n".join(values)  # One search covers all values, however many a client sends.
+        found = values if isinstance(values, Values) else Values(values)
+        if self.kind is PatternKind.EXACT:
+            return self.text in found.distinct
+        if len(found) == 1 and self.kind in (PatternKind.PREFIX, PatternKind.SUFFIX):
+            return (found[0].startswith if self.kind is PatternKind.PREFIX else found[0].endswith)(self.text)
+        key = (self.kind, self.text)
+        if key not in found.results:
+            found.results[key] = self._search(found)
+        return found.results[key]
+
+    def _search(self, values: Values) -> bool:
         if self._needle is not None:
-            return self._needle in f"\n{lines}\n"
+            return self._needle in values.framed
         self.compile()
-        return self._regex.search(lines.encode(errors="replace")) is not None
+        return self._regex.search(values.lines) is not None
 
     def covers(self, other: ValuePattern) -> bool:
         """Whether this pattern is known to match every value that `other` matches."""
@@ -89,7 +107,7 @@ class ValuePattern:
             return self.matches([other.text])
         if PatternKind.REGEX in (self.kind, other.kind):
             return self.kind is PatternKind.PRESENT or (self.kind, self.text) == (other.kind, other.text)
-        return (self._needle or "") in (other._needle or "")
+        return (self._needle or b"") in (other._needle or b"")
 
 
 def _split_pattern(pattern: str) -> tuple[PatternKind, str]:
@@ -142,12 +160,13 @@ class RequestValues:
     `block` holds the header lines, each preceded by CRLF. `target` is the request target.
     """
 
-    __slots__ = ("_block", "_found", "_target")
+    __slots__ = ("_block", "_found", "_names", "_target")
 
     def __init__(self, block: bytes, target: bytes) -> None:
         self._block = block
         self._target = target
-        self._found: dict[str, list[str]] | None = None
+        self._found: dict[str, Values] | None = None
+        self._names: dict[str, set[bytes]] | None = None
 
     @property
     def used(self) -> bool:
@@ -160,15 +179,62 @@ class RequestValues:
             self._found = {}
         values = self._found.get(key)
         if values is None:
-            source, colon, name = key.partition(":")
-            if not colon:
-                lines = _join_lines(header_values(self._block, key.encode()))
+            source, _, name = key.partition(":") if ":" in key else ("header", "", key)
+            if len(self._found) >= SEARCHES_MAX and name.encode() not in self._names_in(source):
+                lines = b""
+            elif source == "header":
+                lines = _join_lines(header_values(self._block, name.encode()))
             elif source == "cookie":
                 lines = _cookie_lines(header_values(self._block, b"cookie"), name.encode())
             else:
                 lines = _query_lines(self._target.partition(b"?")[2], name.encode())
-            values = self._found[key] = lines.decode(errors="replace").split("\n")[1:-1]
+            values = self._found[key] = Values(lines.decode(errors="replace").split("\n")[1:-1])
         return values
+
+    def _names_in(self, source: str) -> set[bytes]:
+        """Return the names of all headers, cookies or query parameters of the request."""
+        if self._names is None:
+            self._names = {}
+        if source not in self._names:
+            if source == "header":
+                names = _HEADER_NAME.findall(self._block.lower())
+            elif source == "cookie":
+                names = _COOKIE_NAME.findall(b";" + b";".join(header_values(self._block, b"cookie")))
+            else:
+                encoded = _PARAMETER_NAME.findall(b"&" + self._target.partition(b"?")[2])
+                names = _decode(b"\n".join(encoded).replace(b"+", b" ")).split(b"\n")
+            self._names[source] = set(names)
+        return self._names[source]
+
+    def other_readings(self) -> Iterator[ValueLookup]:
+        """
+        Yield the other ways in which a backend could see the values that have been looked up.
+
+        Of a repeated name, some backends use the first value and others the last. Some percent-decode
+        cookies. No backend receives a header that Connection lists (RFC 9110 7.6.1).
+        """
+        found = {key: values for key, values in (self._found or {}).items() if values}
+        if not found:
+            return
+        repeated = {key: values for key, values in found.items() if len(values.distinct) > 1}
+        decoded = {
+            key: Values([*values, *_decode(values.lines).decode(errors="replace").split("\n")])
+            for key, values in found.items()
+            if key.startswith("cookie:") and b"%" in values.lines
+        }
+        listed = b",".join(header_values(self._block, b"connection")).lower().translate(None, b" \t")
+        options = set(listed.split(b",")) - HOP_BY_HOP - {b"host"}
+        for changed in (
+            {key: Values(values[:1]) for key, values in repeated.items()},
+            {key: Values(values[-1:]) for key, values in repeated.items()},
+            decoded,
+            {key: Values() for key in found if key.encode() in options},
+        ):
+            if changed:
+                yield partial(self._get_changed, changed)
+
+    def _get_changed(self, changed: dict[str, Values], key: str) -> Sequence[str]:
+        return changed[key] if key in changed else self.get(key)
 
 
 def _join_lines(values: list[bytes]) -> bytes:
@@ -189,7 +255,11 @@ def _cookie_pattern(name: bytes) -> re.Pattern[bytes]:
 
 def _query_lines(query: bytes, name: bytes) -> bytes:
     """Return the values of all parameters `name`, decoded as a backend decodes a form."""
-    lines = _join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" ")
+    return _decode(_join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" "))
+
+
+def _decode(lines: bytes) -> bytes:
+    """Percent-decode lines, without creating new ones."""
     if b"%" not in lines:
         return lines
     return percent_decode(_LITERAL_PERCENT.sub("%25", lines.decode(errors="replace")))

@@ -40,7 +40,7 @@ from lb.balance.retry import (
     decide_retry,
 )
 from lb.errors import InternalError
-from lb.http.client_info import ClientInfo
+from lb.http.client_info import ClientInfo, generalise_certificate_vary
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
 from lb.http.local_reply import NO_BACKEND, Reply, has_body, reply_body, would_stop_event_source
@@ -607,6 +607,8 @@ class Exchange(FilterExchange):
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._state = _RESPONDING
         self.status = head.status
+        if self._route.requests_client_cert:
+            head = generalise_certificate_vary(head)
         self.bytes_out += self._client.send_head(self.head, head, body, payload)
         self.body_out = len(payload)
         if self._client.write_paused:

@@ -136,6 +136,7 @@ class LiveConfig:
             cache = None if view is None else view.try_serve
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
             context.accel_redirects = self._static_roots.redirects_for(listener, route)
+            context.requests_client_cert = known.tls is not None and known.tls.client_auth != "none"
             self._route_contexts[key] = context
         return context
 

@@ -51,6 +51,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         "files",
         "has_files_or_cache",
         "name",
+        "requests_client_cert",
         "timeout",
         "upgrade",
         "upstream",
@@ -70,6 +71,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         self.has_files_or_cache = files is not None or cache is not None
         self.cache = cache  # Serves the request from the cache if it can: `CacheView.try_serve`.
         self.accel_redirects = AccelRedirects()  # Replaced if the route sets `x_accel_redirect`.
+        self.requests_client_cert = False  # Set if the listener has `client_auth`.
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream

@@ -265,7 +265,9 @@ class ProxyServer(Http2Server):
         normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
         normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
         values, host = RequestValues(fields.block, path), normalise_host(fields.host)
-        match = self.config.router.route(listener.name, host, normalised, method.decode("ascii"), values.get)
+        match = self.config.router.route_request(
+            listener.name, host, normalised, method.decode("ascii"), values
+        )
         route, name = match.route, match.upstream
         if route is not None and route.split:
             key = b""

@@ -109,3 +109,12 @@ def test_stream_limit_requires_http2(folder: ConfigDir) -> None:
     listener = "[listener.old]\naddress = ':81'\nhttp2 = false\nlimits.concurrent_streams = 5"
 
     assert "has no effect" in folder.errors(SMALLEST + listener)[0].message
+
+
+@pytest.mark.parametrize("name", ["X-Forwarded-For", "x-real-ip", "ssl-client-verify", "client_cert"])
+def test_condition_that_clients_can_forge_causes_a_warning(folder: ConfigDir, name: str) -> None:
+    routes = route("a", f"header.{name} = '1'") + route("b", "header.x-forwarded-proto = 'https'")
+
+    [warning] = folder.load(SMALLEST + routes).warnings
+
+    assert f"route.a matches the header {name.lower()} as it was received" in warning

@@ -22,6 +22,8 @@ regex = { path = "/page", header.user-agent = "~ExampleBot", respond.status = 40
 glob = { path = "/page", header.user-agent = "*OtherBot*", respond.status = 403 }
 site = { path = "/site/", files = "site" }
 guard = { path = "/site/report.html", query.format = "raw*", respond.status = 403 }
+view = { path = "/do", query.action = "view", upstream = "stable" }
+other = { path = "/do", respond.status = 403 }
 quiet = { path = "/quiet", upstream = "stable", access_log = false }
 canary = { path = "/canary", upstream = { stable = "80%", next = "20%" }, split_by = "request" }
 """
@@ -48,7 +50,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 @pytest.mark.parametrize("http2", [False, True])
 def test_requests_and_explain_select_the_same_route(site: Daemon, http2: bool) -> None:
     """The same path is requested repeatedly, so no cached route or response may be reused wrongly."""
-    requests: list[tuple[str, list[tuple[str, str]], str, int | str]] = [
+    requests: list[tuple[str, list[tuple[str, str]], str | None, int | str]] = [
         ("/page", [], "rest", "stable"),
         ("/page", [("User-Agent", "Mozilla/5.0 (compatible; ExampleBot/1.2)")], "regex", 403),
         ("/page", [("User-Agent", "Mozilla/5.0 (compatible; OtherBot/1.2)")], "glob", 403),
@@ -57,6 +59,8 @@ def test_requests_and_explain_select_the_same_route(site: Daemon, http2: bool) -
         ("/page", [("Cookie", "subgroup=beta; group=beta2")], "rest", "stable"),
         ("/page?a=1&%70review", [], "preview", "next"),
         ("/page?previews=1", [], "rest", "stable"),
+        ("/do?action=view&action=view", [], "view", "stable"),
+        ("/do?action=view&action=delete", [], None, 400),
         ("/site/report", [], "site", "report"),
         ("/site/report?format=raw", [], "site", 404),
         ("/site/report.html?format=x&format=r%61w", [], "guard", 403),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 from urllib.parse import parse_qsl
 
 import pytest
@@ -10,9 +11,10 @@ from cost import cpu_seconds
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lb.errors import ClientError
 from lb.http.routing import Router, find_route_conflicts
-from lb.http.value_patterns import RequestValues, ValuePattern, mask_pattern
-from lb.model import Listener, Route
+from lb.http.value_patterns import SEARCHES_MAX, RequestValues, ValuePattern, mask_pattern
+from lb.model import Listener, PluginUse, Route
 
 
 @pytest.mark.parametrize(
@@ -124,3 +126,72 @@ def test_patterns_that_may_contain_a_secret_are_masked() -> None:
         assert mask_pattern(shown) == shown
     for secret in ("two words 0123456", "Bearer 0123456789abcdef*", "~^(a|0123456789/abcdef)$"):
         assert mask_pattern(secret) == "***"
+
+
+@given(st.text("ab+%261=&;0A \t", max_size=12))
+def test_name_index_agrees_with_a_direct_search(text: str) -> None:
+    request = (f"\r\nA: 1\r\nCookie: {text}\r\n".encode(), f"/?{text}".encode())
+    indexed = RequestValues(*request)
+    for number in range(SEARCHES_MAX):
+        indexed.get(f"x-{number}")
+
+    for key in ("a", "b", "cookie:a", "cookie:ab", "query:a", "query:a b", "query:b+"):
+        assert indexed.get(key) == RequestValues(*request).get(key)
+
+
+@pytest.mark.parametrize(
+    ("key", "name", "pattern", "block", "target"),
+    [
+        ("cookies", "a", "{}", b"\r\nCookie: " + b"a=x;" * 8000, b"/"),
+        ("cookies", "a", "{}*", b"\r\nCookie: " + b"a=x;" * 8000, b"/"),
+        ("cookies", "a{}", "1", b"\r\nCookie: " + b"a=x;" * 8000, b"/"),
+        ("headers", "a{}", "1", b"\r\nA: " + b"a" * 32000, b"/"),
+        ("query", "a{}", "1", b"", b"/?" + b"a&" * 4000),
+    ],
+    ids=["cookie values", "cookie prefixes", "cookie names", "header names", "parameter names"],
+)
+def test_request_size_and_route_count_do_not_multiply(
+    key: str, name: str, pattern: str, block: bytes, target: bytes
+) -> None:
+    def cost(count: int, block: bytes, target: bytes) -> float:
+        conditions: list[Any] = [{key: ((name.format(n), pattern.format(n)),)} for n in range(count)]
+        routes = [Route(f"r{n}", **each) for n, each in enumerate(conditions)]
+        router = Router(routes, [Listener("web", ())], ())
+        return cpu_seconds(lambda: router.route("web", "", "/", "GET", RequestValues(block, target).get), 5)
+
+    assert cost(1000, block, target) < 4 * (cost(10, block, target) + cost(1000, b"\r\nCookie: a=x", b"/"))
+
+
+@pytest.mark.parametrize(
+    ("header", "query", "expected"),
+    [
+        ("", "do=view&do=view", "public"),
+        ("", "do=view&%64o=delete", None),
+        ("", "do=delete&do=view", None),
+        ("Tenant: demo", "", "demo"),
+        ("Tenant: demo\r\nTenant: other", "", None),
+        ("Tenant: demo\r\nConnection: close, Tenant", "", None),
+        ("Upgrade: websocket\r\nConnection: Upgrade", "", "socket"),
+        ("Cookie: mode=%61dmin", "do=view", None),
+        ("Cookie: mode=a%20b", "do=view", "public"),
+        ("Cookie: beta=1; beta=0", "", "beta"),
+    ],
+)
+def test_ambiguous_value_cannot_avoid_access_control(header: str, query: str, expected: str | None) -> None:
+    auth, compress = (PluginUse(name, "", "", "{}") for name in ("jwt", "compress"))
+    routes = [
+        Route("admin", cookies=(("mode", "admin"),), plugins=(auth,)),
+        Route("beta", cookies=(("beta", "1"),), plugins=(auth,)),
+        Route("demo", headers=(("tenant", "demo"),)),
+        Route("public", query=(("do", "view"),)),
+        Route("socket", headers=(("upgrade", "websocket"),)),
+        Route("rest", plugins=(auth, compress)),
+    ]
+    values = RequestValues(f"\r\n{header}\r\n".encode(), f"/?{query}".encode())
+    route = partial(Router(routes, [Listener("web", ())], ()).route_request, "web", "", "/", "GET", values)
+
+    if expected is None:
+        with pytest.raises(ClientError, match="ambiguous"):
+            route()
+    else:
+        assert [route().route] == [each for each in routes if each.name == expected]

@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from lb.http.message import header_values
+from lb.model import ListenerTls
 from lb.proxy.sockets import tls_contexts
 from wire.cache_harness import caching
 from wire.harness import LISTENER, until
@@ -158,3 +159,23 @@ def test_resumed_session_has_the_identity_until_the_certificate_expires(
 
         with connected(proxy, context=context, session=session) as sock:
             assert not sock.session_reused, "the client can present a renewed certificate"
+
+
+@pytest.mark.parametrize(
+    ("policy", "vary", "expected"),
+    [
+        (OPTIONAL, b"Accept, client-cert", [b"*"]),
+        (OPTIONAL, b"X-Client-Cert-SAN,Accept", [b"*"]),
+        (OPTIONAL, b"My-Client-Cert", [b"Origin", b"My-Client-Cert"]),
+        (TLS, b"Client-Cert", [b"Origin", b"Client-Cert"]),  # A proxy in front may set this header.
+    ],
+)
+def test_client_cannot_reuse_a_response_that_varies_by_certificate(
+    policy: ListenerTls, vary: bytes, expected: list[bytes]
+) -> None:
+    response = b"HTTP/1.1 200 OK\r\nVary: Origin\r\nVary: %b\r\nContent-Length: 0\r\n\r\n" % vary
+    with caching(response, listener=replace(LISTENER, tls=policy), material=MATERIAL) as (proxy, _):
+        for cert in (WORKLOAD, None):
+            with connected(proxy, context=trusting_context(cert)) as sock:
+                sock.sendall(GET)
+                assert header_values(sock.recv(4096), b"vary") == expected

@@ -1,0 +1,29 @@
+"""The values of a header, cookie or query parameter, prepared for matching."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+
+class Values(list[str]):
+    """The values of one name, in the forms that patterns search. Each form is built at most once."""
+
+    @cached_property
+    def distinct(self) -> frozenset[str]:
+        """The values as a set."""
+        return frozenset(self)
+
+    @cached_property
+    def lines(self) -> bytes:
+        """The distinct values in UTF-8, separated by line feeds, so that one search covers them all."""
+        return "\n".join(self.distinct).encode(errors="replace")
+
+    @cached_property
+    def framed(self) -> bytes:
+        """`lines`, with a line feed before and after it."""
+        return b"\n%b\n" % self.lines
+
+    @cached_property
+    def results(self) -> dict[tuple[object, str], bool]:
+        """The results of earlier searches. A request with an ambiguous path is routed several times."""
+        return {}
