@@ -36,7 +36,7 @@ from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
 from lb.proxy.backends.connection import DEFAULT_KEY
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 
 # The result is the difference between these two runs. Both fit on one connection.
 COUNTS: Final = (100, 900)
@@ -123,7 +123,7 @@ def carry(raw: list[bytes], kind: str) -> None:
     """Proxy one client connection's requests over one backend connection (HTTP/2: a hundred)."""
     http2 = kind == "http2"
     loop = asyncio.new_event_loop()
-    memory, tables = create_memory(), create_tables(64)
+    memory, tables = create_metrics_memory(), create_tables(64)
     server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
     plans = WorkerConfig(
         node="bench",

@@ -26,7 +26,7 @@ from lb.ipc.worker_config import build_worker_config, sources_by_digest
 from lb.model import Endpoint
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 
 GC_AFTER_OBJECTS = 50_000  # As in a worker.
 
@@ -36,9 +36,9 @@ async def serve(path: str) -> None:
     loop = asyncio.get_running_loop()
     config = load(path, os.environ).config
     store = CertificateStore(time.time, lambda: None)
-    await store.prepare(config)
+    await store.preload(config)
     store.activate(config)
-    meters, tables = MetricsWriter(create_memory()), SharedTables(create_tables(64))
+    meters, tables = MetricsWriter(create_metrics_memory()), SharedTables(create_tables(64))
     server = ProxyServer(loop, 0, 1, meters, random.Random(7), tables.table)
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     listeners = Listeners(loop, server)

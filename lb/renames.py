@@ -118,7 +118,7 @@ def is_rename_message(message: str) -> bool:
     return _WAS_RENAMED in message
 
 
-def new_config_key(path: Sequence[str | int]) -> str | None:
+def renamed_config_key(path: Sequence[str | int]) -> str | None:
     """Return the new name of the key at `path` in a config file, or None if it has none."""
     parts = [str(part) for part in path]
     if parts[0] == "upstream_defaults":
@@ -128,12 +128,12 @@ def new_config_key(path: Sequence[str | int]) -> str | None:
     return CONFIG_KEYS.get(".".join(parts))
 
 
-def new_command(words: Sequence[str]) -> str | None:
+def renamed_command(words: Sequence[str]) -> str | None:
     """Return a command (the words after `lb`) in its new spelling, or None if nothing changed."""
     return _rewrite_prefixes(words, COMMANDS, " ")
 
 
-def new_api_path(path: str) -> str | None:
+def renamed_api_path(path: str) -> str | None:
     """Return an admin API path in its new spelling, or None if nothing changed."""
     return _rewrite_prefixes(path.split("/"), API_PATHS, "/")
 

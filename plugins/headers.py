@@ -41,7 +41,7 @@ class Changes:
 
 
 @dataclass
-class ForBackends(Changes):
+class RequestChanges(Changes):
     """The header changes for a request. Values are secret, because they may be credentials."""
 
     set: dict[str, Secret] = option("Headers to set, replacing any existing values.", {})
@@ -57,8 +57,8 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
     class Config:
         """The settings of this plugin."""
 
-        request: ForBackends = option(
-            "Changes to request headers before they are sent to the backend.", ForBackends
+        request: RequestChanges = option(
+            "Changes to request headers before they are sent to the backend.", RequestChanges
         )
         response: Changes = option("Changes to response headers before they are sent to the client.", Changes)
         errors: bool = option("Also change the headers of error responses that Accord generates.", False)

@@ -164,13 +164,13 @@ class Oidc(Plugin["Oidc.Config"]):
     def on_request(self, req: Request) -> Reply | Awaitable[Reply] | None:
         """Handle login and logout, and allow requests that have an authorized session."""
         if req.path == self.config.callback:
-            return self._with_error_page(req, self._finish_login(req))
+            return self._run_or_error_page(req, self._finish_login(req))
         if req.path == self.config.logout:
             return self._log_out(req)
         claims = self._read_session(req)
         if claims is None:
             if _is_navigation(req):
-                return self._with_error_page(req, self._begin_login(req, req.target))
+                return self._run_or_error_page(req, self._begin_login(req, req.target))
             return reply(
                 401, [_NO_STORE], "This request needs a session cookie. Log in with a browser first.\n"
             )
@@ -297,7 +297,9 @@ class Oidc(Plugin["Oidc.Config"]):
         for name in config.claims:
             claim_as_field(claims.get(name))  # Fail on an invalid claim now, not on every request.
         return {
-            name: self._filter_claim(name, claims[name]) for name in self._stored_claims if name in claims
+            name: self._keep_allowed_claim_values(name, claims[name])
+            for name in self._stored_claims
+            if name in claims
         }
 
     def _validate_id_token(self, claims: Claims, nonce: str) -> Claims:
@@ -315,7 +317,7 @@ class Oidc(Plugin["Oidc.Config"]):
             raise ValueError("the ID token belongs to a different login attempt")
         return claims
 
-    def _filter_claim(self, name: str, value: object) -> object:
+    def _keep_allowed_claim_values(self, name: str, value: object) -> object:
         """Reduce a list claim that is not forwarded, such as groups, to the values in `allow`."""
         if name in self.config.claims or not isinstance(value, list):
             return value
@@ -335,7 +337,7 @@ class Oidc(Plugin["Oidc.Config"]):
         location = _with_query(provider["end_session_endpoint"], {"client_id": self.config.client_id})
         return reply(302, [("Location", location), expired, _NO_STORE])
 
-    async def _with_error_page(self, req: Request, step: Awaitable[Reply]) -> Reply:
+    async def _run_or_error_page(self, req: Request, step: Awaitable[Reply]) -> Reply:
         """Run a login step, and return an error page if it fails."""
         try:
             return await step

@@ -89,11 +89,11 @@ class RateLimit(Plugin["RateLimit.Config"]):
         self._key_of = _key_extractor(config.key)
         self._limited = self.ctx.count("limited")
         self._allowed = Networks(config.allow)
-        self._compute_share()
+        self._compute_instance_share()
         if config.scope == "cluster":
-            self.ctx.every(SHARE_INTERVAL_S, self._compute_share)
+            self.ctx.every(SHARE_INTERVAL_S, self._compute_instance_share)
 
-    def _compute_share(self) -> None:
+    def _compute_instance_share(self) -> None:
         """Compute this instance's share of the rate and the burst."""
         parts = max(1, self.ctx.instances) if self.config.scope == "cluster" else 1
         self._interval = parts / self.config.rate
@@ -147,13 +147,13 @@ def _key_extractor(key: str) -> Callable[[Request], bytes]:
     if kind == "all":
         return lambda req: b"all"
     if kind == "header":
-        return lambda req: _value_key(req.headers.get(name)) or by_address(req)
+        return lambda req: _key_from_value(req.headers.get(name)) or by_address(req)
     if kind == "cookie":
-        return lambda req: _value_key(req.cookie(name)) or by_address(req)
+        return lambda req: _key_from_value(req.cookie(name)) or by_address(req)
     return by_address
 
 
-def _value_key(value: str | None) -> bytes | None:
+def _key_from_value(value: str | None) -> bytes | None:
     if not value:
         return None
     key = b"=" + value.encode("latin-1")

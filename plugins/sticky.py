@@ -102,7 +102,7 @@ class Sticky(Plugin["Sticky.Config"]):
         token = self._pop_session_token(req) or req.cookie(self.config.cookie)
         if token is None or not token.isascii():
             return
-        found = self._by_token.get((req.upstream, token)) or self._index_and_lookup(req, token)
+        found = self._by_token.get((req.upstream, token)) or self._reindex_and_find_token(req, token)
         if found is not None:
             current, key = found
             req.prefer(key)
@@ -131,7 +131,7 @@ class Sticky(Plugin["Sticky.Config"]):
         req.headers.set(self._header, name)
         return token
 
-    def _index_and_lookup(self, req: Request, token: str) -> tuple[bool, str] | None:
+    def _reindex_and_find_token(self, req: Request, token: str) -> tuple[bool, str] | None:
         """
         Look up an unknown token, after recomputing all tokens if the endpoints have changed.
 

@@ -86,7 +86,7 @@ class Trace(Plugin["Trace.Config"]):
     def on_request(self, req: Request) -> None:
         """Insert the proxy's span between the client's and the backend's, if spans are exported."""
         if not self.config.endpoint:
-            self._propagate(req)
+            self._drop_invalid_context(req)
             return
         context = self._continue_or_start_trace(req)
         span = self._new_span_id()
@@ -94,7 +94,7 @@ class Trace(Plugin["Trace.Config"]):
         if context.sampled:
             req.state[self._state] = context, span
 
-    def _propagate(self, req: Request) -> None:
+    def _drop_invalid_context(self, req: Request) -> None:
         """
         Only forward a valid context. Starting an unsampled trace would disable backend tracing.
         """

@@ -32,7 +32,7 @@ from lb.errors import AccordError, OperatorError
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.endpoints import NONE_DENIED, DeniedEndpoints, Resolved
+from lb.ipc.endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.model import Health
 from lb.registry import (
     Actor,
@@ -50,7 +50,7 @@ from lb.registry import (
     apply,
     to_dict,
 )
-from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 PATIENCE = 60.0
 APP = "/v1/upstreams/app"  # The upstream defined in `CONFIG`.
@@ -267,7 +267,7 @@ class FakeInstance:
         self.cluster = Group(self.memory_store)
         self.rollouts = Rollouts(self.memory_store)
         self.statuses: dict[str, dict[str, CheckStatus]] = {}
-        self.memory = create_memory()
+        self.memory = create_metrics_memory()
         self.meters = MetricsWriter(self.memory)
         self._readings: list[MetricsSnapshot] = []
         self.why_unready = ""
@@ -350,7 +350,7 @@ class FakeInstance:
     def dns_problem(self, address: str) -> str | None:
         return None
 
-    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> DeniedEndpoints:
+    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         return NONE_DENIED
 
     def resolved(self) -> Resolved:

@@ -36,7 +36,7 @@ from lb.model import Health
 from lb.proxy.server import ProxyServer
 from lb.proxy.worker import GC_AFTER_OBJECTS
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
-from lb.telemetry.metrics import MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 
 LIVE_MS: Final = 20.0
 STALL_MS: Final = 5.0
@@ -154,7 +154,7 @@ class Worker:
 async def measure(balance: str, what: str, count: int) -> list[float]:
     """Return the iteration times of one change, measured in a new worker."""
     loop = asyncio.get_running_loop()
-    memory = create_memory()
+    memory = create_metrics_memory()
     tables = create_tables(64)
     server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
     os.close(tables)

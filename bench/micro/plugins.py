@@ -30,7 +30,7 @@ from lb.proxy.plugins.chain import LoadedPlugin, PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
 from lb.proxy.route_context import RouteContext
 from lb.proxy.worker_state import WorkerState
-from lb.telemetry.metrics import MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 from lb.testing import FakeContext
 
 TARGET_US: Final = 0.5
@@ -84,7 +84,7 @@ class Doll:
 def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     """Return a function that runs one complete request through these plugins."""
     loop = asyncio.new_event_loop()
-    memory = create_memory()
+    memory = create_metrics_memory()
     meters = MetricsWriter(memory)
     os.close(memory)
     worker = WorkerState(loop, meters, random.Random(1), 0)

@@ -21,10 +21,17 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.connections import AdminConnection
-from lb.admin.middleware import JsonResponse, is_proxied, is_unix_socket, only_fields, read_json_body, respond
+from lb.admin.middleware import (
+    JsonResponse,
+    is_proxied,
+    is_unix_socket,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
 from lb.admin.operations import Operation, Permission, required_permission, role_allows
 from lb.admin.problems import ApiProblem
-from lb.admin.registration import role_error, validate_target
+from lb.admin.registration import role_error, validate_register_target
 from lb.admin.sessions import (
     SESSION_TTL_S,
     SessionStore,
@@ -78,7 +85,7 @@ class AccessControl:
                 if not role_allows(caller.role, permission):
                     raise _role_error(caller, permission)
                 if permission is Permission.REGISTER and caller.role == "register":
-                    validate_target(request, caller, self._registry())
+                    validate_register_target(request, caller, self._registry())
                 return await handler(request)
 
         return check
@@ -99,7 +106,7 @@ class AccessControl:
     async def open_session(self, request: web.Request) -> JsonResponse[api.Session]:
         """Exchange a token for a dashboard session cookie and session key."""
         # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
-        body = only_fields(await read_json_body(request, TOKEN_BYTES_MAX, "a token"), "token")
+        body = reject_unknown_fields(await read_json_body(request, TOKEN_BYTES_MAX, "a token"), "token")
         if self._needs_no_auth(request):
             caller = self._authenticate(request)
             return respond({"name": caller.token, "role": caller.role, "ttl": None})
@@ -174,7 +181,9 @@ class AccessControl:
         token = find_token(self._config().admin.tokens, presented)
         # Register tokens bypass the lockout: an agent must be able to renew its lease even just
         # after a restart, when no token is remembered as valid yet.
-        known = token is not None and (token.role == "register" or self._lockout.was_valid(address, token))
+        known = token is not None and (
+            token.role == "register" or self._lockout.was_recently_accepted(address, token)
+        )
         if not known and (seconds := self._lockout.lockout_remaining(address)):
             raise ApiProblem(
                 "too-many-attempts",

@@ -23,7 +23,14 @@ from lb.admin.explain import (
     to_plugin_request,
 )
 from lb.admin.explain_static import add_file_lookup
-from lb.admin.middleware import JsonResponse, only_fields, parse_seconds, query_flag, read_json_body, respond
+from lb.admin.middleware import (
+    JsonResponse,
+    parse_seconds,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
 from lb.admin.operations import BACKEND, Operation, Permission
 from lb.admin.plugin_dry_run import dry_run_plugins, pop_request_changes
 from lb.admin.problems import ApiProblem
@@ -101,7 +108,7 @@ class ActionHandlers:
         key = require_backend_key(
             upstream, upstream_entry(self._instance, upstream), request.match_info["backend"]
         )
-        to = only_fields(await read_json_body(request), "to").get("to")
+        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
         if to not in FORCE_VALUES:
             raise ApiProblem(
                 "bad-request", f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}'
@@ -114,7 +121,9 @@ class ActionHandlers:
     @Operation("POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202")
     async def stop(self, request: web.Request) -> JsonResponse[api.Stopping]:
         """Shut down this instance gracefully."""
-        drain = parse_seconds(only_fields(await read_json_body(request), "drain").get("drain"), "drain")
+        drain = parse_seconds(
+            reject_unknown_fields(await read_json_body(request), "drain").get("drain"), "drain"
+        )
         status, node = self._instance.status(), self._instance.config.node
         self._log_audit("shutdown", request)
         await self._instance.stop(drain)
@@ -134,7 +143,7 @@ class ActionHandlers:
         The response is sent when the new workers are serving. This controller then exits, and the
         admin API is unavailable until the new controller has started.
         """
-        only_fields(await read_json_body(request))
+        reject_unknown_fields(await read_json_body(request))
         self._log_audit("upgrade", request)
         pid = await self._instance.upgrade()
         return respond({"upgrading": True, "pid": pid}, 202)

@@ -99,7 +99,7 @@ class AlarmMonitor:
             yield Alarm("log-lost", text, "instance")
         if more := self._client_error_alarm(reading):
             yield Alarm("client-errors", more, "changes")
-        for name, count in self._recent.unknown_proxies(reading).items():
+        for name, count in self._recent.untrusted_proxy_listeners(reading).items():
             yield Alarm(
                 "unknown-proxy",
                 f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "

@@ -67,7 +67,7 @@ def backend_status(
     `RecentStats.problem_backends`.
     """
     address = backend.address
-    endpoints = _endpoint_checks(instance, upstream, address, instance.resolved())
+    endpoints = _endpoint_check_statuses(instance, upstream, address, instance.resolved())
     health = _best_health(_has_health_check(instance, upstream), endpoints)
     ejections = instance.ejected().get(upstream, {})
     ejected = bool(ejections) and bool(endpoints) and all(each in ejections for each in endpoints)
@@ -90,13 +90,15 @@ def backend_status(
         problem = problem or "forced up on this instance only"
     elif health == Health.UNHEALTHY:
         reason = (last and last["reason"]) or "its health checks are failing"
-        unusable = _join_reasons(reason, instance.dns_problem(address))
+        unusable = _append_dns_problem(reason, instance.dns_problem(address))
     elif ejected:
         [cause, *_] = [ejections[each].cause for each in endpoints]
         reason = f"ejected: {CAUSES.get(cause, cause)}"
-        unusable = _join_reasons(reason, instance.dns_problem(address))
+        unusable = _append_dns_problem(reason, instance.dns_problem(address))
     if not unusable and needs_resolving(address):
-        problem = _join_reasons(problem, _join_reasons(barred.reason, instance.dns_problem(address)))
+        problem = _append_dns_problem(
+            problem, _append_dns_problem(barred.reason, instance.dns_problem(address))
+        )
     checks = endpoints.values()
     return BackendStatus(
         not unusable,
@@ -111,7 +113,7 @@ def backend_status(
     )
 
 
-def _join_reasons(reason: str, dns_problem: str | None) -> str:
+def _append_dns_problem(reason: str, dns_problem: str | None) -> str:
     """Append any DNS problem to a failure reason, because the backend may have moved."""
     return "; ".join(filter(None, (reason, dns_problem)))
 
@@ -119,7 +121,7 @@ def _join_reasons(reason: str, dns_problem: str | None) -> str:
 def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list[api.Endpoint]:
     """Return the health and ejection status of each endpoint of a backend."""
     resolved = instance.resolved()  # Read once, because it can change between calls.
-    endpoints = _endpoint_checks(instance, upstream, address, resolved)
+    endpoints = _endpoint_check_statuses(instance, upstream, address, resolved)
     ejections = instance.ejected().get(upstream, {})
     addresses = endpoints_of(address, resolved, _has_discovered_tls(instance, upstream))
     return [
@@ -134,7 +136,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
     ]
 
 
-def _endpoint_checks(
+def _endpoint_check_statuses(
     instance: ControllerApi, upstream: str, address: str, resolved: Resolved
 ) -> dict[str, CheckStatus]:
     """Return the health check state of each of a backend's endpoints, by endpoint ID."""

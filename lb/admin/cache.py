@@ -13,10 +13,10 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
     JsonResponse,
     is_admin_host,
-    only_fields,
     parse_value,
     query_flag,
     read_json_body,
+    reject_unknown_fields,
     respond,
     strip_port,
 )
@@ -44,13 +44,13 @@ class CacheHandlers:
     @Operation("POST", "/v1/cache/purges", Permission.WRITE, body="Purge", params="local note wait key")
     async def purge(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Purge the cached responses that match all of the given conditions."""
-        body = only_fields(await read_json_body(request), *PURGE_FIELDS)
+        body = reject_unknown_fields(await read_json_body(request), *PURGE_FIELDS)
         command = PurgeCache(
             tags=parse_tags(body.get("tag")),
             host=parse_value(HostPattern(), body["host"], "host") if "host" in body else "",
             path=parse_purge_path(body["path"]) if "path" in body else "",
             route=self._validate_route(body["route"]) if "route" in body else "",
-            **self._writes.command_fields(request),
+            **self._writes.common_command_fields(request),
         )
         if query_flag(request, "local"):
             if "wait" in request.query:
@@ -70,7 +70,7 @@ class CacheHandlers:
             raise ApiProblem("bad-request", "a PURGE request must not have a body", hint)
         wanted = parse_purge_request(request.rel_url.raw_path, list(request.headers.items()))
         bare = request.clone(rel_url="/")  # The query belongs to the cached URL.
-        fields = self._writes.command_fields(bare)
+        fields = self._writes.common_command_fields(bare)
         if not wanted.tags:
             host = "" if wanted.all_hosts else self._purged_host(request)
             command = PurgeCache(host=host, path=parse_purge_path(wanted.path), **fields)

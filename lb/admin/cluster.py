@@ -20,10 +20,10 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
     is_unix_socket,
-    only_fields,
     parse_value,
     query_flag,
     read_json_body,
+    reject_unknown_fields,
     respond,
 )
 from lb.admin.operations import Operation, Permission
@@ -64,7 +64,7 @@ class ClusterHandlers:
     async def put_member(self, request: web.Request) -> JsonResponse[api.AddedMember]:
         """Add a member to the cluster; it joins as a learner."""
         name = _parse_member_name(request.match_info["name"])
-        body = only_fields(await read_json_body(request), "address")
+        body = reject_unknown_fields(await read_json_body(request), "address")
         address = parse_value(MemberAddress(), body.get("address"), "address")
         return await self._run_action(self._instance.cluster.add_member(name, address, self._actor(request)))
 
@@ -87,7 +87,7 @@ class ClusterHandlers:
     )
     async def transfer_leader(self, request: web.Request) -> JsonResponse[api.Leader]:
         """Transfer leadership to the given member, or to the most up-to-date one."""
-        to = only_fields(await read_json_body(request), "to").get("to")
+        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
         if to is not None and not isinstance(to, str):
             raise ApiProblem("bad-request", '"to" must be the name of a member')
         by = self._actor(request)
@@ -98,7 +98,7 @@ class ClusterHandlers:
     @Operation("POST", "/v1/cluster/bootstrap", Permission.ADMIN, params="note")
     async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:
         """Bootstrap the cluster now, without waiting for every listed member."""
-        only_fields(await read_json_body(request))
+        reject_unknown_fields(await read_json_body(request))
         return await self._run_action(self._instance.cluster.bootstrap(self._actor(request)))
 
     @Operation("POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note")
@@ -110,7 +110,7 @@ class ClusterHandlers:
                 "cluster recovery must be requested from the surviving member's own machine",
                 "run the command on that machine, using the Unix socket or a loopback address",
             )
-        lost = only_fields(await read_json_body(request), "lost").get("lost")
+        lost = reject_unknown_fields(await read_json_body(request), "lost").get("lost")
         if not isinstance(lost, list) or not 0 < len(lost) <= LOST_MAX:
             raise ApiProblem(
                 "bad-request",
@@ -123,13 +123,13 @@ class ClusterHandlers:
     @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
     async def bump_revision(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Bump the revision after machines were restored from snapshots."""
-        only_fields(await read_json_body(request))
+        reject_unknown_fields(await read_json_body(request))
         return await self._run_action(self._instance.cluster.bump_revision(self._actor(request)))
 
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
     async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
         """Migrate the registry to another store; see docs/how-to/external-stores.md."""
-        body = only_fields(await read_json_body(request), "to", "password")
+        body = reject_unknown_fields(await read_json_body(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")
         if not isinstance(to, str):
             raise ApiProblem(

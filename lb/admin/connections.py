@@ -20,7 +20,7 @@ from aiohttp import web
 
 from lb.admin.middleware import SECURITY_HEADERS, problem_response
 from lb.admin.problems import ApiProblem
-from lb.net.admission import AdmissionQueue, TrustedClients
+from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network
 
 BACKLOG = 128
@@ -61,7 +61,7 @@ class AdminListener:
         # These count towards `CONNECTIONS_MAX` too.
         self._handshakes: set[asyncio.Task[None]] = set()
         self._admission: AdmissionQueue[AdminConnection] = AdmissionQueue(CONNECTIONS_MAX)
-        self._trusted: TrustedClients[str] = TrustedClients(TRUSTED_MAX, TRUSTED_TTL_S)
+        self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
         self._resume_timer: asyncio.TimerHandle | None = None
 
     async def open(self, sock: socket.socket) -> None:

@@ -20,7 +20,7 @@ from lb.config.schema import Config
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.config_snapshot import ConfigSnapshot
-from lb.ipc.endpoints import DeniedEndpoints, Resolved
+from lb.ipc.endpoints import EndpointDenial, Resolved
 from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
 from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict
@@ -172,7 +172,7 @@ class ControllerApi(Protocol):
         """Return why a host name's addresses are missing, stale or partly unused, or else None."""
         ...
 
-    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> DeniedEndpoints:
+    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         """
         Report endpoints that are unused because the API may not direct traffic to them.
         """

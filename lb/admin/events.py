@@ -202,9 +202,9 @@ CLOSE_DETAILS = {
     ),
     "reset": "the cluster state was replaced, so this event stream cannot continue: read "
     "the current state, then resume from its revision",
-    "no-leader": ("this instance has lost contact with the cluster leader and receives no new events"),
+    "no-leader": "this instance has lost contact with the cluster leader and receives no new events",
     "unauthorized": "the token that opened this stream was removed or no longer has read access",
-    "stopping": ("this instance is shutting down: reconnect to another instance, or try again shortly"),
+    "stopping": "this instance is shutting down: reconnect to another instance, or try again shortly",
 }
 
 
@@ -248,14 +248,14 @@ class EventHandlers:
             )
         start = start_revision(request)
         self._require_leader()
-        await self._catch_up()
+        await self._catch_up_event_log()
         log = self._log
         if start is None:
             start = log.newest + 1
         elif start > log.newest + 1:
             # A resuming client may be ahead of this instance, so catch up with the leader first.
             await linearize_read(self._instance)
-            await self._catch_up()
+            await self._catch_up_event_log()
         self._require_history(start)
         watcher = EventStream(log, start - 1, partial(self._is_authorized, request))
         self.watchers.add(watcher)
@@ -270,7 +270,7 @@ class EventHandlers:
         )
         try:
             await response.prepare(request)
-            await watcher.send(response, self._created_event(watcher))
+            await watcher.send(response, self._stream_opened_event(watcher))
             while not watcher.close_reason:
                 await self._send_next(response, watcher)
             await self._send_closed(request, response, watcher)
@@ -313,13 +313,13 @@ class EventHandlers:
             if request.transport is not None:
                 request.transport.abort()
 
-    def _created_event(self, watcher: EventStream) -> bytes:
+    def _stream_opened_event(self, watcher: EventStream) -> bytes:
         data = {"revision": self._log.newest, "from": watcher.sent + 1}
         return b"retry: %d\n" % RETRY_MS + encode_sse("created", data)
 
     # Checking the requested revision against the history
 
-    async def _catch_up(self) -> None:
+    async def _catch_up_event_log(self) -> None:
         """Bring the event log up to the revision that registry readers currently see."""
         registry = self._instance.store.registry
         await asyncio.sleep(0)  # Applied entries are delivered by the next loop iteration.

@@ -10,7 +10,7 @@ from typing import Any, Final
 from lb.http.file_guards import FileRequest, GuardTable
 from lb.http.routing import path_matches
 from lb.http.static_mounts import Mount
-from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_page
+from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
 from lb.http.value_patterns import ValueLookup
 from lb.model import Route, WorkerConfig
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
@@ -45,7 +45,7 @@ async def add_file_lookup(
             reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
             return result | _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}
     accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
-    is_page = wants_page(name or result["path"], accept, destination, dict(route.files.types))
+    is_page = wants_fallback_page(name or result["path"], accept, destination, dict(route.files.types))
     return result | _explain_file_result(result, route, name or "", missing, is_page=is_page)
 
 
@@ -57,7 +57,7 @@ def _find_file(
     assert files is not None, "internal error: the route serves no files"
     if name is None:
         return "not a valid file name", "", ""
-    if mount.hides(name):
+    if mount.is_hidden_file(name):
         return "a name starts with a dot and does not match allow_dotfiles", "", ""
     private = (*private, *files.internal_directories)
     is_directory = not name or name.endswith("/")

@@ -23,7 +23,7 @@ SCALARS: dict[object, JsonDict] = {
 DATACLASSES = {MemberStatus: "Member", diagnostics.Problem: "ConfigError"}
 
 
-class Keywords:
+class SchemaKeywords:
     """Schema keywords for a field, as `Annotated` metadata. Unlike a dict, this is hashable."""
 
     def __init__(self, **keywords: object) -> None:
@@ -36,7 +36,7 @@ def schema_for(hint: Any, components: JsonDict) -> JsonDict:
 
     Args:
         hint: A JSON scalar type, a list, a dict, a union, a `Literal` of strings or a `TypedDict`.
-            In `Annotated`, a string is the description and `Keywords` adds constraints.
+            In `Annotated`, a string is the description and `SchemaKeywords` adds constraints.
         components: The named schemas. Each `TypedDict` is added under its class name, and the
             result refers to it with `$ref`.
     """

@@ -24,10 +24,10 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
-    only_fields,
     parse_seconds,
     query_flag,
     read_json_body,
+    reject_unknown_fields,
     respond,
     wall_time,
 )
@@ -106,7 +106,7 @@ class LockHandlers:
     async def put(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Acquire a lock, or renew it by sending its fencing `token`."""
         name = _reject_reserved(request.match_info["name"])
-        body = only_fields(await read_json_body(request), "owner", "ttl", "token")
+        body = reject_unknown_fields(await read_json_body(request), "owner", "ttl", "token")
         if "token" in body:
             return await self._renew(name, parse_fencing_token(body["token"]))
         owner = body.get("owner")
@@ -204,7 +204,7 @@ class LockHandlers:
         lock: Lock | None = None
         try:
             if await self._wait_in_queue(request, command):
-                lock = await self._claim(command)
+                lock = await self._renew_granted_lock(command)
         finally:
             if lock is None and not self._has_other_waiter(command):
                 await asyncio.shield(self._abandon(command))
@@ -257,7 +257,7 @@ class LockHandlers:
                 if request not in queued and not dequeued.done():
                     dequeued.set_result(None)
 
-    async def _claim(self, command: AcquireLock) -> Lock | None:
+    async def _renew_granted_lock(self, command: AcquireLock) -> Lock | None:
         """Renew the lock with the leader for its full TTL. Return None if that does not succeed."""
         deadline = self._clock() + command.ttl
         while self._clock() < deadline:

@@ -30,7 +30,7 @@ from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routing import host_matches
-from lb.renames import API_PARAMETERS, new_api_path, public_name, rename_message
+from lb.renames import API_PARAMETERS, public_name, rename_message, renamed_api_path
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
@@ -130,7 +130,7 @@ def problem_response(problem: ApiProblem) -> web.Response:
 async def error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
     try:
-        reject_old_parameters(request)
+        reject_renamed_parameters(request)
         response = await handler(request)
     except web.HTTPException as error:
         response = problem_response(_http_error_problem(error, request))
@@ -280,7 +280,7 @@ async def read_json_body(
     return data
 
 
-def only_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
+def reject_unknown_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
     """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
     for name in body:
         if name not in names:
@@ -339,7 +339,7 @@ def _is_ip(name: str) -> bool:
     return True
 
 
-def reject_old_parameters(request: web.Request) -> None:
+def reject_renamed_parameters(request: web.Request) -> None:
     """Reject a renamed query parameter, because ignoring it would change what the request does."""
     if request.method != PURGE:  # The query of a PURGE request belongs to the cached page.
         for old, new in API_PARAMETERS.items():
@@ -369,7 +369,7 @@ async def reject_unsupported_options(request: web.Request, handler: Handler) -> 
 
 
 def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiProblem:
-    if error.status in (404, 405) and (new := new_api_path(request.path)):
+    if error.status in (404, 405) and (new := renamed_api_path(request.path)):
         return ApiProblem("not-found", rename_message(request.path, new), f"use {new}")
     match error.status:
         case 404:

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from lb import __version__
 from lb.admin.api_types import cluster, dashboard, instance, registry, request_bodies, routing
 from lb.admin.api_types.request_bodies import Count, Duration
-from lb.admin.json_schema import SCALARS, Keywords, schema_for
+from lb.admin.json_schema import SCALARS, SchemaKeywords, schema_for
 from lb.admin.operations import EVENTS, FILES, PURGE, Operation, Permission
 from lb.admin.sessions import COOKIE, KEY_HEADER
 from lb.config.value_types import NAME
@@ -42,7 +42,7 @@ def build_openapi(operations: Iterable[Operation]) -> instance.OpenApiDocument:
         "info": {
             "title": "Accord admin API",
             "version": __version__,
-            "description": ("Errors are RFC 9457 problem details; the `code` field identifies the error."),
+            "description": "Errors are RFC 9457 problem details; the `code` field identifies the error.",
         },
         "servers": [{"url": "http://127.0.0.1:9900", "description": "The default `admin.address`"}],
         "paths": paths,
@@ -98,9 +98,9 @@ def _parameter_object(key: str, location: str) -> JsonDict:
     return described | {"required": location == "path", "schema": schema_for(hint, {})}
 
 
-Name = Annotated[str, Keywords(pattern=f"^{NAME.pattern}$")]
-NonEmpty = Annotated[str, Keywords(minLength=1)]
-Limit = Annotated[Count, Keywords(maximum=100_000)]
+Name = Annotated[str, SchemaKeywords(pattern=f"^{NAME.pattern}$")]
+NonEmpty = Annotated[str, SchemaKeywords(minLength=1)]
+Limit = Annotated[Count, SchemaKeywords(maximum=100_000)]
 # The type and description of each parameter, by location and name. The suffixes `_member` and `_lock`
 # mark a second meaning of a name.
 PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
@@ -127,7 +127,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "find": (str, "Return only backends whose name or address contains this string."),
         "limit": (Limit, "Maximum number of backends or changes. Backends with problems come first."),
         "from": (Count, "The first revision to send. By default, only future events are sent."),
-        "since": (Annotated[float, Keywords(minimum=0)], "Return only changes since this Unix time."),
+        "since": (Annotated[float, SchemaKeywords(minimum=0)], "Return only changes since this Unix time."),
         "dry_run": (bool, "Report what would change, without applying it."),
         "undo": (bool, "Revert to the previously active config, ignoring the config file."),
     },

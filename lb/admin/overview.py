@@ -28,7 +28,7 @@ from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     Views,
-    draining_removed,
+    removed_backends_in_flight,
     require_upstream,
     status_dict,
     upstream_entry,
@@ -47,7 +47,7 @@ from lb.cluster.status import ClusterStatus
 from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
 from lb.http.value_patterns import mask_pattern
-from lb.ipc.worker_config import runtime_shares
+from lb.ipc.worker_config import runtime_split_shares
 from lb.registry import BackendEntry, Split, UpstreamEntry
 from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
@@ -314,7 +314,7 @@ class _BackendTable:
             "errors": int(sum(self._errors.get(each, 0) for each in keys)),
             "retries": int(sum(self._retries.get(each, 0) for each in keys)),
             "ejections": int(sum(self._ejections.get(each, 0) for each in keys)),
-            "leaving": list(draining_removed(self._reading, name, entry)),
+            "leaving": list(removed_backends_in_flight(self._reading, name, entry)),
             "backends": [
                 self._backend_row(name, key, entry.backends[key], state[key]) for key in found[: self._rows]
             ],
@@ -414,7 +414,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
 
 def _active_split(config: Config, name: str, split: Split | None) -> api.ActiveSplit | None:
     """Return the split that workers apply to a route, without the upstreams that receive nothing."""
-    route, runtime = config.route[name], runtime_shares(name, split, config)
+    route, runtime = config.route[name], runtime_split_shares(name, split, config)
     shares = dict(runtime) or route.upstream
     if not isinstance(shares, dict):
         return None

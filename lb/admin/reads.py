@@ -69,7 +69,7 @@ class ReadHandlers:
                 "cluster": cluster_summary_dict(cluster),
                 "traffic": traffic,
                 "alarms": alarms,
-                "changed": last_changes(
+                "changed": latest_change_per_kind(
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
             },
@@ -185,7 +185,7 @@ class ReadHandlers:
         }
 
 
-def last_changes(changes: Sequence[api.Change], now: float) -> list[api.Change]:
+def latest_change_per_kind(changes: Sequence[api.Change], now: float) -> list[api.Change]:
     """
     Return the latest config change, backend change and other change, newest first.
 
@@ -368,7 +368,7 @@ def upstream_dict(
         "backends": [
             backend_dict(instance, recent, reading, name, backend) for backend in entry.backends.values()
         ],
-        "leaving": list(draining_removed(reading, name, entry)),
+        "leaving": list(removed_backends_in_flight(reading, name, entry)),
     }
 
 
@@ -444,7 +444,7 @@ def _views_for_backend(views: Views, key: str) -> dict[str, Any]:
     return shown
 
 
-def draining_removed(
+def removed_backends_in_flight(
     reading: MetricsSnapshot, upstream: str, entry: UpstreamEntry
 ) -> Iterator[api.LeavingBackend]:
     """Yield the backends that were removed from the registry but still have in-flight requests."""

@@ -135,9 +135,11 @@ class RecentStats:
 
     def problem_backends(self, reading: MetricsSnapshot) -> Mapping[BackendKey, str]:
         """Return the failing or slow backends, each with a description."""
-        return self._analyze(reading)[0]
+        return self._find_problem_backends(reading)[0]
 
-    def _analyze(self, reading: MetricsSnapshot) -> tuple[Mapping[BackendKey, str], Mapping[BackendKey, int]]:
+    def _find_problem_backends(
+        self, reading: MetricsSnapshot
+    ) -> tuple[Mapping[BackendKey, str], Mapping[BackendKey, int]]:
         cached_for, found, total = self._cache
         if cached_for is not reading:
             attempts = dict(
@@ -148,7 +150,7 @@ class RecentStats:
             self._cache = reading, found, total
         return found, total
 
-    def unknown_proxies(self, reading: MetricsSnapshot) -> dict[str, float]:
+    def untrusted_proxy_listeners(self, reading: MetricsSnapshot) -> dict[str, float]:
         """
         Return listeners where many requests claim HTTPS from untrusted proxies, with the fraction.
         """
@@ -164,7 +166,7 @@ class RecentStats:
         """Return recent worker problems that health checks do not reveal."""
         older = self._oldest
         codes = _counter_deltas(older.codes, reading.sum_by("lb_requests_total", "code"))
-        found, attempts = self._analyze(reading)
+        found, attempts = self._find_problem_backends(reading)
         off = reading.sum_by("lb_plugin_off", "plugin")
         failed = _counter_deltas(
             older.failures, reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)

@@ -26,7 +26,7 @@ def role_error(detail: str, hint: str) -> ApiProblem:
     return ApiProblem("insufficient-role", detail, hint)
 
 
-def validate_target(request: web.Request, caller: Caller, registry: Registry) -> None:
+def validate_register_target(request: web.Request, caller: Caller, registry: Registry) -> None:
     """Reject another upstream, `?force`, or an existing backend without a lease."""
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
@@ -50,7 +50,7 @@ def validate_target(request: web.Request, caller: Caller, registry: Registry) ->
         )
 
 
-def validate_fields(caller: Caller, fields: BackendFields) -> None:
+def validate_register_fields(caller: Caller, fields: BackendFields) -> None:
     """Reject a backend that has no TTL, or a weight above the token's limit."""
     if not fields.ttl:
         raise role_error(

@@ -15,10 +15,10 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
-    only_fields,
     parse_seconds,
     query_flag,
     read_json_body,
+    reject_unknown_fields,
     respond,
     wall_time,
 )
@@ -77,7 +77,7 @@ class RolloutHandlers:
     )
     async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll out a config to all instances; it is applied on all of them or on none."""
-        body = only_fields(
+        body = reject_unknown_fields(
             await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
             *("config", "name", "confirm_within"),
         )
@@ -124,7 +124,7 @@ class RolloutHandlers:
         return await self._end_rollout(request, "release")  # The stored name of this action.
 
     async def _end_rollout(self, request: web.Request, how: str) -> JsonResponse[api.Rollout]:
-        only_fields(await read_json_body(request))
+        reject_unknown_fields(await read_json_body(request))
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
         rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
         return respond(await self._rollout_with_members(rollout, APPLY_TIMEOUT_S))

@@ -46,7 +46,7 @@ class SplitHandlers:
             for route, shares in wanted.items()
         )
         return await self._writes.write(
-            request, SetSplits(splits=splits, **self._writes.command_fields(request))
+            request, SetSplits(splits=splits, **self._writes.common_command_fields(request))
         )
 
     @Operation("PUT", "/v1/splits/{name}", Permission.WRITE, body="Shares", params="note wait if_match key")
@@ -64,7 +64,7 @@ class SplitHandlers:
     async def _propose_split(
         self, request: web.Request, route: str, shares: Shares
     ) -> JsonResponse[api.WriteResult]:
-        command = SetSplit(route=route, shares=shares, **self._writes.command_fields(request))
+        command = SetSplit(route=route, shares=shares, **self._writes.common_command_fields(request))
         return await self._writes.write(request, command)
 
     def _parse_shares(self, route: str, shares: object) -> Shares:

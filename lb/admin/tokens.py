@@ -18,7 +18,7 @@ from typing import Final
 
 from lb.config.admin import Token
 from lb.config.secrets import SECRET_LENGTH_MAX, token_digest
-from lb.net.admission import TrustedClients
+from lb.net.admission import RecentlyAuthenticated
 from lb.net.ip import client_network
 from lb.support.log_throttle import LogThrottle
 
@@ -85,7 +85,9 @@ class TokenLockout:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._by_address: OrderedDict[str, _FailedAttempts] = OrderedDict()
-        self._trusted: TrustedClients[tuple[str, str]] = TrustedClients(TRUSTED_MAX, TRUSTED_TTL_S)
+        self._trusted: RecentlyAuthenticated[tuple[str, str]] = RecentlyAuthenticated(
+            TRUSTED_MAX, TRUSTED_TTL_S
+        )
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
 
     def lockout_remaining(self, address: str) -> float:
@@ -99,7 +101,7 @@ class TokenLockout:
         """Record that a valid token was sent from `address`."""
         self._trusted.record_auth((client_network(address), token.token), self._now())
 
-    def was_valid(self, address: str, token: Token) -> bool:
+    def was_recently_accepted(self, address: str, token: Token) -> bool:
         """Return whether `token` was recently accepted from `address`."""
         return self._trusted.is_trusted((client_network(address), token.token), self._now())
 

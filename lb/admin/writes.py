@@ -20,10 +20,10 @@ from lb.admin.member_views import abort_on_all_members, members_using_upstream, 
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
-    only_fields,
     parse_seconds,
     query_flag,
     read_json_body,
+    reject_unknown_fields,
     respond,
     wall_time,
 )
@@ -38,7 +38,12 @@ from lb.admin.reads import (
     upstream_entry,
 )
 from lb.admin.recent_stats import RecentStats
-from lb.admin.registration import is_renewal, registration_dict, validate_fields, validate_target
+from lb.admin.registration import (
+    is_renewal,
+    registration_dict,
+    validate_register_fields,
+    validate_register_target,
+)
 from lb.cluster.proposals import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, coerce_int
@@ -103,15 +108,15 @@ class WriteHandlers:
         networks = None
         if caller.role == "register":
             # Check again: the registry may have changed while the body was read.
-            validate_target(request, caller, self._instance.store.registry)
-            validate_fields(caller, fields)
+            validate_register_target(request, caller, self._instance.store.registry)
+            validate_register_fields(caller, fields)
             networks = caller.networks
         none_match = request.headers.get("If-None-Match")
         if none_match not in (None, "*"):
             raise ApiProblem(
                 "bad-request", "If-None-Match must be *, which creates the backend only if it does not exist"
             )
-        common = self.command_fields(request)
+        common = self.common_command_fields(request)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
         existing = entry.backends.get(key) if entry and not none_match else None
         if existing is not None and is_renewal(existing, fields, networks):
@@ -130,19 +135,20 @@ class WriteHandlers:
     @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
     async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update the given fields of a backend."""
-        key = self._existing_key(request)
+        key = self._existing_backend_key(request)
         fields = parse_fields(await read_json_body(request), key)
         duration = parse_seconds(request.query.get("for"), "for")
         return await self.write(
-            request, PatchBackend(key=key, fields=fields, lasts=duration, **self.command_fields(request))
+            request,
+            PatchBackend(key=key, fields=fields, lasts=duration, **self.common_command_fields(request)),
         )
 
     @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
     async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Remove a backend; its in-flight requests finish unless `now` is set."""
-        key = self._existing_key(request)
+        key = self._existing_backend_key(request)
         now = query_flag(request, "now")
-        response = await self.write(request, RemoveBackend(key=key, **self.command_fields(request)))
+        response = await self.write(request, RemoveBackend(key=key, **self.common_command_fields(request)))
         if now:
             await abort_on_all_members(self._instance, request.match_info["upstream"], key)
         return response
@@ -152,25 +158,25 @@ class WriteHandlers:
         """Update several backends of an upstream atomically."""
         body = await read_json_body(request)
         edits = parse_edits(body)
-        return await self.write(request, PatchUpstream(edits=edits, **self.command_fields(request)))
+        return await self.write(request, PatchUpstream(edits=edits, **self.common_command_fields(request)))
 
     @Operation("DELETE", UPSTREAM, Permission.ADMIN, params=WRITE_PARAMS)
     async def delete_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Delete an upstream that is no longer in any member's config."""
-        common = self.command_fields(request)
+        common = self.common_command_fields(request)
         users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
         return await self.write(request, RemoveUpstream(named_by=users, **common))
 
     async def restore(self, request: web.Request, content: dict[str, Any]) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, as an ordinary write."""
-        command = Restore(content=restorable_parts(content), **self.command_fields(request))
+        command = Restore(content=restorable_parts(content), **self.common_command_fields(request))
         return await self.write(request, command)
 
     @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
     async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
         """Renew a backend's lease for its full TTL; on 404, register the backend again."""
-        only_fields(await read_json_body(request))
-        key = self._existing_key(request)
+        reject_unknown_fields(await read_json_body(request))
+        key = self._existing_backend_key(request)
         by = request_actor(request, self._instance)
         data = await self._instance.cluster.renew(request.match_info["upstream"], key, by)
         return respond({"ttl": data["ttl"], "suspect": data["suspect"], "expires": wall_time() + data["ttl"]})
@@ -181,7 +187,7 @@ class WriteHandlers:
         if wait not in (None, "all"):
             raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
         await self._wait_for_upstream(command.upstream)
-        reply = await propose_command(instance, await self._as_deregistration(command))
+        reply = await propose_command(instance, await self._force_if_deregistration(command))
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
         data: api.WriteResult = {"revision": reply.revision, "routed": routed}
@@ -211,7 +217,7 @@ class WriteHandlers:
             X_Revision=str(instance.routed_revision()),
         )
 
-    async def _as_deregistration(self, command: Command) -> Command:
+    async def _force_if_deregistration(self, command: Command) -> Command:
         """Return the command to propose: removing leased backends may empty an upstream."""
         store = self._instance.store
         entry = store.registry.upstreams.get(command.upstream)
@@ -250,7 +256,7 @@ class WriteHandlers:
                 return  # `propose` reports the missing quorum.
             await asyncio.sleep(POLL_S)
 
-    def command_fields(self, request: web.Request) -> dict[str, Any]:
+    def common_command_fields(self, request: web.Request) -> dict[str, Any]:
         """Return the fields that all commands share, taken from the request."""
         upstream = request.match_info.get("upstream", "")
         configured = self._instance.config.upstream.get(upstream)
@@ -264,7 +270,7 @@ class WriteHandlers:
             "idempotency_key": idempotency_key(request),
         }
 
-    def _existing_key(self, request: web.Request) -> str:
+    def _existing_backend_key(self, request: web.Request) -> str:
         """Return the backend key from the path. The registry checks whether the backend exists."""
         require_upstream(self._instance, request.match_info["upstream"])
         entry = self._instance.store.registry.upstreams.get(request.match_info["upstream"])

@@ -56,11 +56,11 @@ class HealthState:
     def record(self, ok: bool, reason: str, now: float) -> bool:
         """Record the result of a check. Return True if the status changed."""
         self.last_ok, self.reason, self.checked_at = ok, reason, now
-        if ok is (self.state is Health.HEALTHY) and self.decided:
+        if ok is (self.state is Health.HEALTHY) and self.is_status_known:
             self.streak = 0
             return False
         self.streak += 1
-        if self.decided and self.streak < (self.rise if ok else self.fall):
+        if self.is_status_known and self.streak < (self.rise if ok else self.fall):
             return False
         if self.state is Health.UNHEALTHY and self.changed_at is not None:
             self.down_s += max(0.0, now - self.changed_at)
@@ -70,7 +70,7 @@ class HealthState:
         self.changed_at = now
         return True
 
-    def note_out_of_service(self) -> None:
+    def treat_as_new_if_failing(self) -> None:
         """Treat a failing endpoint as new: it takes no traffic, so no capacity was lost with it."""
         if self.state is Health.UNHEALTHY:
             self.was_healthy = False
@@ -82,13 +82,13 @@ class HealthState:
         return Health.STARTING if starting else self.state
 
     @property
-    def decided(self) -> bool:
+    def is_status_known(self) -> bool:
         """Whether a check has established the status."""
         return self.state in (Health.HEALTHY, Health.UNHEALTHY)
 
     def next_delay(self, interval: float, rng: random.Random) -> float:
         """Return the seconds until the next check, which is sooner if the status may change."""
-        if self.streak or not self.decided:
+        if self.streak or not self.is_status_known:
             interval = min(interval, UNDECIDED_INTERVAL_S)
         return interval * rng.uniform(1 - JITTER, 1 + JITTER)
 
@@ -115,7 +115,7 @@ class HealthState:
         health.checked_at = data["checked_at"]
         health.changed_at = data["changed_at"]
         health.down_s = data.get("down_s", 0.0)  # Older controllers did not record it.
-        health.was_healthy = data.get("proven", health.decided)
+        health.was_healthy = data.get("proven", health.is_status_known)
         return health
 
 

@@ -70,7 +70,7 @@ class LeastRequests(Balancer[C]):
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         """Return the next candidate; call `on_request_start` if it gets the request."""
-        due = self._first_by_turn()
+        due = self._peek_next_due()
         if due is None:
             return None
         candidate = due.candidate
@@ -78,7 +78,7 @@ class LeastRequests(Balancer[C]):
             return self._pick_untried(tried, key, now)
         busy = candidate.in_flight
         if busy > 0:
-            idlest = self._first_by_load()
+            idlest = self._peek_least_loaded()
             if idlest.candidate in tried:
                 return self._pick_least_loaded(due, tried)
             if idlest.load <= busy * due.turn_step:
@@ -92,7 +92,7 @@ class LeastRequests(Balancer[C]):
             if self._backups is not None:
                 self._backups.on_request_start(candidate)
             return
-        due = self._first_by_turn()
+        due = self._peek_next_due()
         assert due is not None, "internal error: least_requests selected no backend"
         if due is not state:
             due.turn = max(due.turn, state.turn - TURNS_SAVED_MAX * due.turn_step)
@@ -120,7 +120,7 @@ class LeastRequests(Balancer[C]):
         known.update((candidate_id(one), state.turn) for one, state in self._states.items())
         return known
 
-    def _first_by_turn(self) -> _CandidateState[C] | None:
+    def _peek_next_due(self) -> _CandidateState[C] | None:
         heap = self._by_turn
         while heap:
             turn, index, state = heap[0]
@@ -129,7 +129,7 @@ class LeastRequests(Balancer[C]):
             heapreplace(heap, (state.turn, index, state))
         return None
 
-    def _first_by_load(self) -> _CandidateState[C]:
+    def _peek_least_loaded(self) -> _CandidateState[C]:
         heap = self._by_load
         while True:
             entered, index, state = heap[0]
@@ -151,7 +151,7 @@ class LeastRequests(Balancer[C]):
     def _pick_untried(self, tried: Container[C], key: bytes, now: float) -> C | None:
         """Select among untried candidates by temporarily popping the tried ones off the heap."""
         popped = []
-        while (due := self._first_by_turn()) is not None and due.candidate in tried:
+        while (due := self._peek_next_due()) is not None and due.candidate in tried:
             popped.append(heappop(self._by_turn))
         if due is None:
             found = None if self._backups is None else self._backups.pick(tried, key, now)
@@ -165,7 +165,7 @@ class LeastRequests(Balancer[C]):
 
     def _pick_least_loaded(self, due: _CandidateState[C], tried: Container[C]) -> C:
         popped = []
-        while (idlest := self._first_by_load()).candidate in tried:
+        while (idlest := self._peek_least_loaded()).candidate in tried:
             popped.append(heappop(self._by_load))
         for entry in popped:
             heappush(self._by_load, entry)

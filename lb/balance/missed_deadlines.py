@@ -51,7 +51,7 @@ class MissedDeadlines:
             self._met.clear()
         self._met[crc32(path)] = endpoint, timeout, now
 
-    def is_miss_excused(
+    def record_miss_is_excused(
         self, endpoint: str, path: bytes, timeout: float, now: float, *, outcome: Failure | int
     ) -> bool:
         """Record a missed deadline. Return False if it counts against the endpoint."""

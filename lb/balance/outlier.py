@@ -1,9 +1,9 @@
 """
 Outlier detection (passive health checks): when to eject an endpoint, and for how long.
 
-Each worker counts an endpoint's consecutive failures with `is_outlier`. The owner of the instance's
-`Ejections` makes the decision; that is the controller, or a worker while there is no controller. An
-ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
+Each worker counts an endpoint's consecutive failures with `record_failure_is_outlier`. The owner of the
+instance's `Ejections` makes the decision; that is the controller, or a worker while there is no controller.
+An ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
 ejections last progressively longer.
 
 `attribution` defines a failure: an attempt for which the proxy would return 502 or 504, a 502, 503 or 504
@@ -34,7 +34,7 @@ STATUS: Final = "status"
 FAILURES_MAX: Final = 1000  # the most consecutive failures that a rule may require
 
 
-def is_outlier(failures: deque[float], now: float, rule: Outlier) -> bool:
+def record_failure_is_outlier(failures: deque[float], now: float, rule: Outlier) -> bool:
     """
     Record a failure, and return True if the endpoint has reached the ejection threshold.
 
@@ -80,7 +80,7 @@ class Ejection:
 Ejected = Mapping[str, Mapping[str, Ejection]]  # By upstream, then by `Endpoint.id`.
 
 
-def ejection_refusal(
+def ejection_refusal_reason(
     address: str, pool: Mapping[str, bool], ejected: Collection[str], ejected_max: float
 ) -> str:
     """
@@ -132,7 +132,7 @@ class Ejections:
         if current is not None:
             times = current.times + 1
         else:
-            if refusal := ejection_refusal(address, pool, self.active, rule.ejected_max):
+            if refusal := ejection_refusal_reason(address, pool, self.active, rule.ejected_max):
                 return refusal
             times, ended = self._ended.pop(address, (0, now))
             times = 1 if now - ended >= EJECTION_RESET_S else times + 1

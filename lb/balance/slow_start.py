@@ -18,7 +18,7 @@ STEPS: Final = 20
 WEIGHT_FRACTION_MIN: Final = 0.1
 
 
-def ramp_step(age: float, window: float) -> int:
+def ramp_multiplier(age: float, window: float) -> int:
     """Return a backend's weight multiplier, out of `STEPS`. Both arguments are in seconds."""
     return max(int(STEPS * WEIGHT_FRACTION_MIN), min(STEPS, int(STEPS * age / window)))
 
@@ -32,7 +32,7 @@ def slow_start_weights(
     `ages` maps the indexes of recently added backends to their age in seconds. The weights are
     always scaled by `STEPS`, so that the state a balancer carries over stays in proportion.
     """
-    steps = {index: count for index, age in ages.items() if (count := ramp_step(age, window)) < STEPS}
+    steps = {index: count for index, age in ages.items() if (count := ramp_multiplier(age, window)) < STEPS}
     if 2 * sum(weights[index] for index in steps) > sum(weights):
         steps = {}
     warm = [weight and max(1, weight * steps.get(index, STEPS)) for index, weight in enumerate(weights)]

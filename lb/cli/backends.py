@@ -14,7 +14,7 @@ from lb.cli.admin_client import AdminClient, ApiResponse, ProblemError, api_path
 from lb.cli.completion import backend_names, upstream_names
 from lb.cli.events import format_admin_state
 from lb.cli.lifecycle import poll_until
-from lb.cli.options import admin_options, combine_options, note_option, output_option, query_option
+from lb.cli.options import admin_options, combine_options, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.root import CommandGroup
@@ -103,7 +103,7 @@ read_options = combine_options(
         ),
     ),
 )
-wait_option = query_option(
+wait_option = query_param_option(
     "--wait",
     type=click.Choice(["all"]),
     help=(
@@ -111,18 +111,18 @@ wait_option = query_option(
         " applied the change, and report any that have not."
     ),
 )
-for_option = query_option(
+for_option = query_param_option(
     "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
 )
 write_options = combine_options(
     admin_options,
     output_option,
-    query_option(
+    query_param_option(
         "--force",
         is_flag=True,
         help="Apply the change even if it leaves an upstream without an active backend.",
     ),
-    query_option(
+    query_param_option(
         "--idempotency-key",
         metavar="KEY",
         help=(
@@ -130,7 +130,7 @@ write_options = combine_options(
             " the change only once."
         ),
     ),
-    query_option(
+    query_param_option(
         "--if-match",
         metavar="REVISION",
         help="Apply the change only if the target has not changed since this revision (the "
@@ -428,7 +428,7 @@ def disable(upstream: str, address: str) -> None:
 @backend.command()
 @write_options
 @wait_option
-@query_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
+@query_param_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def remove(upstream: str, address: str) -> None:

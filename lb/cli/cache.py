@@ -9,7 +9,7 @@ import click
 from lb.cli.admin_client import send_write
 from lb.cli.backends import print_write_result
 from lb.cli.completion import route_names
-from lb.cli.options import query_option
+from lb.cli.options import query_param_option
 from lb.cli.root import CommandGroup
 from lb.cli.split import write_options
 from lb.errors import UsageError
@@ -27,7 +27,7 @@ def cache() -> None:
 
 @cache.command()
 @write_options
-@query_option(
+@query_param_option(
     "--local",
     is_flag=True,
     default=None,

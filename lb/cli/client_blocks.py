@@ -8,7 +8,7 @@ from lb.admin import api_types as api
 from lb.cli.admin_client import api_path, find_admin, send_write
 from lb.cli.backends import print_write_result
 from lb.cli.events import format_actor
-from lb.cli.options import admin_options, output_option, query_option
+from lb.cli.options import admin_options, output_option, query_param_option
 from lb.cli.output import echo_err, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION
 from lb.cli.root import CommandGroup
@@ -64,7 +64,7 @@ def _print_clients(data: api.Clients) -> None:
 
 @client.command()
 @write_options
-@query_option("--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts.")
+@query_param_option("--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts.")
 @click.argument("client_", metavar="CLIENT")
 def block(client_: str) -> None:
     """Block a client temporarily on all instances.

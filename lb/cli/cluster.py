@@ -9,8 +9,8 @@ import click
 from lb.cli.admin_client import api_path, find_admin, send_write
 from lb.cli.cluster_status import describe_cluster, list_members
 from lb.cli.completion import member_names
-from lb.cli.options import admin_options, note_option, output_option, query_option, yes_option
-from lb.cli.output import colourize, confirm, echo, format_age, print_result, print_table
+from lb.cli.options import admin_options, note_option, output_option, query_param_option, yes_option
+from lb.cli.output import colourize_state, confirm, echo, format_age, print_result, print_table
 from lb.cli.root import LazyGroup
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
@@ -33,17 +33,20 @@ class ClusterCommands(LazyGroup):
         "backup": ("cluster_backup:backup", "Back up backends and other runtime state to a file."),
         "restore": ("cluster_backup:restore", "Restore backends and other runtime state from a backup file."),
         "cert": ("cluster_cert:cert", "Create a TLS certificate for a cluster member."),
-        "bootstrap": ("cluster:found", "Start a new cluster without waiting for all configured members."),
+        "bootstrap": ("cluster:bootstrap", "Start a new cluster without waiting for all configured members."),
         "recover": (
             "cluster:recover",
             "Rebuild the cluster from this instance after a permanent loss of quorum.",
         ),
-        "bump-revision": ("cluster:renumber", "Bump the revision after restoring machines from snapshots."),
+        "bump-revision": (
+            "cluster:bump_revision",
+            "Bump the revision after restoring machines from snapshots.",
+        ),
     }
 
 
 @click.group("cluster", cls=ClusterCommands)
-def group() -> None:
+def cluster() -> None:
     """Inspect the cluster, manage its members, and back up or recover it.
 
     \b
@@ -100,7 +103,7 @@ def add(name: str, address: str) -> None:
 @admin_options
 @output_option
 @note_option
-@query_option(
+@query_param_option(
     "--force", is_flag=True, help="Remove the member even if the remaining voters would have no quorum."
 )
 @click.argument("name", shell_complete=member_names)
@@ -162,7 +165,7 @@ def ok_to_stop() -> None:
 @output_option
 @yes_option
 @note_option
-def found(yes: bool) -> None:
+def bootstrap(yes: bool) -> None:
     """Start a new cluster without waiting for all configured members.
 
     This instance becomes the first member, and the others join when they start.
@@ -233,7 +236,7 @@ def recover(lost: str, yes: bool) -> None:
 @admin_options
 @output_option
 @note_option
-def renumber() -> None:
+def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 
     If all members are restored to the same point in time, they cannot detect it, and would reuse
@@ -257,7 +260,7 @@ def is_healthy(data: dict[str, Any]) -> bool:
 def _print_cluster_status(data: dict[str, Any]) -> None:
     state = "ok" if is_healthy(data) else data["state"]
     echo(
-        f"cluster {data['id'] or '(none yet)'}  {colourize(state)}  leader"
+        f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
         f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"
     )
     for line in describe_cluster(data):

@@ -9,7 +9,7 @@ import click
 
 from lb.cli.admin_client import find_admin, send_write
 from lb.cli.lifecycle import print_changes, print_reload
-from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_option
+from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
 from lb.cli.root import CommandGroup
 from lb.config.diff import diff as compare
@@ -220,7 +220,9 @@ def doc(key: str) -> None:
 @config.command()
 @admin_options
 @output_option
-@query_option("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
+@query_param_option(
+    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
+)
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 

@@ -95,7 +95,7 @@ def _print_routing(data: dict[str, Any]) -> None:
         shares = ", ".join(f"{name} {share:.4g}" for name, share in data["split"].items())
         echo(f"split     {shares}: this request goes to {data['upstream']}")
     echo(f"upstream  {data['upstream']}, {_format_balancing(data)}, revision {data['revision']}")
-    _print_candidates(data)
+    _print_candidate_backends(data)
 
 
 def _print_request_record(data: dict[str, Any]) -> None:
@@ -118,7 +118,7 @@ def _print_request_record(data: dict[str, Any]) -> None:
         echo(f"attempt   {attempt['backend']}{at}: {outcome} after {attempt['duration_ms']:.1f} ms")
     if data["upstream"] and data["candidates"]:
         echo(f"upstream  {data['upstream']}, {_format_balancing(data)}; backends at the time of the request:")
-        _print_candidates(data)
+        _print_candidate_backends(data)
 
 
 def _format_outcome(data: dict[str, Any]) -> str:
@@ -143,7 +143,7 @@ def _format_balancing(data: dict[str, Any]) -> str:
     return f"{data['balance']}{', over HTTP/2' if data.get('protocol') == 'h2' else ''}"
 
 
-def _print_candidates(data: dict[str, Any]) -> None:
+def _print_candidate_backends(data: dict[str, Any]) -> None:
     if data["panic"]:
         echo_err("panic mode: too few backends are healthy, so health status is ignored")
     rows = [

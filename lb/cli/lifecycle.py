@@ -14,8 +14,8 @@ import click
 from lb.cli.admin_client import AdminClient, ProblemError, UnreachableError, find_admin, send_write
 from lb.cli.cluster_status import cluster_warnings, format_cluster_summary
 from lb.cli.events import format_admin_state, format_change, now
-from lb.cli.options import admin_options, note_option, output_option, query_option
-from lb.cli.output import colourize, echo, echo_err, format_age, format_ms, print_result, wants_json
+from lb.cli.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.output import colourize_state, echo, echo_err, format_age, format_ms, print_result, wants_json
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.errors import OperatorError, UsageError
 
@@ -68,11 +68,13 @@ def status(wait: str | None, within: float | None) -> None:
 @click.command()
 @admin_options
 @output_option
-@query_option("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
-@query_option(
+@query_param_option(
+    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
+)
+@query_param_option(
     "--undo", expose=True, is_flag=True, help="Restore the config that was active before the last reload."
 )
-@query_option(
+@query_param_option(
     "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
 )
 @note_option
@@ -247,7 +249,9 @@ def is_local_instance(pid: int) -> bool:
 
 def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None:
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
-    echo(f"{data['name']}  {colourize(state)}  version {data['version']}  up {format_age(data['uptime_s'])}")
+    echo(
+        f"{data['name']}  {colourize_state(state)}  version {data['version']}  up {format_age(data['uptime_s'])}"
+    )
     if data["not_ready_reason"]:
         echo(f"  not ready: {data['not_ready_reason']}")
     _print_config(data)
@@ -362,7 +366,7 @@ def _print_upstream(upstream: dict[str, Any]) -> None:
 def _format_backend_problem(backend: dict[str, Any]) -> str:
     if backend["usable"]:
         return f"in use, but {backend['reason']}"
-    health = colourize(backend["health"])
+    health = colourize_state(backend["health"])
     if backend["state"] != "active" and not backend["forced"]:
         return f"{format_admin_state(backend)}, {health}"
-    return f"{colourize(backend['state'])}, {health}: {backend['reason']}"
+    return f"{colourize_state(backend['state'])}, {health}: {backend['reason']}"

@@ -36,7 +36,7 @@ def context_option(*names: str, **attrs: Any) -> Callable[[F], F]:
     return click.option(*names, expose_value=False, callback=store_value, **attrs)
 
 
-def query_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
+def query_param_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
     """
     Declare an option that `send_write` sends under its name. `expose` also passes it to the command.
     """
@@ -84,7 +84,7 @@ output_option = context_option(
     show_default=True,
     help="Output format.",
 )
-note_option = query_option(
+note_option = query_param_option(
     "--note", default="", metavar="TEXT", help="Reason for the change, recorded in the change history."
 )
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -85,7 +85,7 @@ def format_utc(at: float) -> str:
 
 
 def echo(line: str, *, err: bool = False) -> None:
-    """Print one line with control characters escaped. Only `colourize` spans are coloured."""
+    """Print one line with control characters escaped. Only `colourize_state` spans are coloured."""
     _echo_styled(sanitize(line), err)
 
 
@@ -115,7 +115,7 @@ def print_error(error: AccordError) -> None:
     echo_text(format_cli_error(error), err=True)
 
 
-def colourize(word: str, text: str | None = None) -> str:
+def colourize_state(word: str, text: str | None = None) -> str:
     """
     Mark `text` (by default, `word`) with the colour of the state `word`, for `echo` to render.
     """
@@ -141,7 +141,7 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         return
     for row in (headers, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
-        cells = [colourize(cell.strip(), cell) for cell in cells]
+        cells = [colourize_state(cell.strip(), cell) for cell in cells]
         echo("  ".join(cells).rstrip())
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 import click
 
 from lb.cli.admin_client import ProblemError, find_admin, send_write
-from lb.cli.options import admin_options, note_option, output_option, query_option
+from lb.cli.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_age, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import CommandGroup
@@ -46,7 +46,7 @@ def rollout() -> None:
     type=DURATION,
     help="Restore the previous config automatically unless `lb rollout confirm` is run within this time.",
 )
-@query_option(
+@query_param_option(
     "--force", is_flag=True, help="Apply the config even if it leaves an upstream without an active backend."
 )
 @click.argument("file", type=click.Path(dir_okay=False))

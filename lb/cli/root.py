@@ -15,7 +15,7 @@ import click
 from lb import __version__
 from lb.cli.output import print_error
 from lb.errors import AccordError, OperatorError, error_reason
-from lb.renames import FLAGS, new_command, rename_message
+from lb.renames import FLAGS, rename_message, renamed_command
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
 LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
@@ -48,7 +48,7 @@ class CommandGroup(click.Group):
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             words = [*_command_path(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
-            if new := new_command(words):
+            if new := renamed_command(words):
                 ctx.fail(rename_message(f"lb {' '.join(words)}", f"lb {new}"))
             from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
 
@@ -124,7 +124,7 @@ class RootGroup(LazyGroup):
         "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
         "store": ("store:store", "Move the cluster state to or from an external store such as etcd."),
-        "cluster": ("cluster:group", "Inspect the cluster, manage its members, and back up or recover it."),
+        "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
         "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
         "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
         "cache": ("cache:cache", "Purge cached responses on all instances."),
@@ -132,7 +132,7 @@ class RootGroup(LazyGroup):
         "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
         "events": ("events:events", "Show recent changes, or follow changes as they happen."),
         "plugin": ("plugin:plugin", "List, test and create plugins."),
-        "wal": ("wal:storage", "Verify or print a member's write-ahead log (WAL)."),
+        "wal": ("wal:wal", "Verify or print a member's write-ahead log (WAL)."),
         "completion": ("shell:completion", "Print a shell completion script."),
         "version": ("shell:version", "Print the version and build information."),
     }

@@ -76,7 +76,7 @@ def _main_loop(window: curses.window, instance: AdminClient, screen: Screen) -> 
         except KeyboardInterrupt:
             return
         if action := screen.handle_key(_key_name(key)):
-            _send_action(instance, screen, action)
+            _send_admin_action(instance, screen, action)
         next_refresh = 0.0
 
 
@@ -92,7 +92,7 @@ def _refresh_data(instance: AdminClient, screen: Screen) -> None:
         screen.message = f"{error.message}; the data shown is out of date"
 
 
-def _send_action(instance: AdminClient, screen: Screen, action: ApiAction) -> None:
+def _send_admin_action(instance: AdminClient, screen: Screen, action: ApiAction) -> None:
     method, path, body, message = action
     try:
         instance.request(method, path, body)

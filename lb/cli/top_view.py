@@ -103,7 +103,7 @@ class Screen:
         style = "good" if overview["ready"] and cluster["quorum"] else "bad"
         quorum = "" if cluster["quorum"] else ", no quorum: writes are refused"
         yield Line(
-            (f"{overview['name']}  {state}  {leadership}{quorum}  up {format_age(overview['uptime_s'])}"),
+            f"{overview['name']}  {state}  {leadership}{quorum}  up {format_age(overview['uptime_s'])}",
             style,
         )
         traffic = overview["traffic"]

@@ -14,11 +14,19 @@ from lb.raft.messages import ConfState, Entry, HardState
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.recovery import LOG_DIRECTORY, LogContents, NoLogError, read_file, read_log, segment_files
 from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name
-from lb.storage.wal import CorruptLog, Frame, Record, Segment, SnapshotMark, open_segment, read_frames
+from lb.storage.wal import (
+    CorruptLog,
+    Frame,
+    Record,
+    Segment,
+    SnapshotMark,
+    decode_segment_header,
+    read_frames,
+)
 
 
 @click.group("wal", cls=CommandGroup)
-def storage() -> None:
+def wal() -> None:
     """Verify or print a member's write-ahead log (WAL).
 
     These commands read the cluster log from disk and never modify it. DIR is a data_dir, or the log
@@ -30,7 +38,7 @@ def storage() -> None:
     """
 
 
-@storage.command()
+@wal.command()
 @click.argument("directory", metavar="DIR")
 @output_option
 def verify(directory: str) -> None:
@@ -57,11 +65,11 @@ def verify(directory: str) -> None:
         problems.append(error)
     if found is not None:
         problems += _find_corrupt_snapshots(files, found)
-    report, status = _verify_report(found, problems), 1 if problems else 0
+    report, status = _build_verify_report(found, problems), 1 if problems else 0
     print_result(report, lambda: _print_verify_report(found, problems), status=status)
 
 
-@storage.command()
+@wal.command()
 @click.argument("directory", metavar="DIR")
 @click.option("--data", is_flag=True, help="Also print the data of each entry, which may contain secrets.")
 @output_option
@@ -117,7 +125,7 @@ def _find_corrupt_snapshots(files: FileSystem, found: LogContents) -> list[Corru
     return bad
 
 
-def _verify_report(found: LogContents | None, problems: list[CorruptLog]) -> dict[str, Any]:
+def _build_verify_report(found: LogContents | None, problems: list[CorruptLog]) -> dict[str, Any]:
     result: dict[str, Any] = {"ok": not problems, "damage": [_damage_to_dict(p) for p in problems]}
     if found is not None:
         recovered = found.recovered
@@ -138,7 +146,7 @@ def _verify_report(found: LogContents | None, problems: list[CorruptLog]) -> dic
 
 
 def _print_verify_report(found: LogContents | None, problems: list[CorruptLog]) -> None:
-    result = _verify_report(found, problems)
+    result = _build_verify_report(found, problems)
     if found is not None:
         echo(f"cluster {result['cluster']}, member {result['member']}")
         echo(f"term {result['term']}, vote {result['vote']}, commit {result['commit']}")
@@ -170,7 +178,7 @@ def _read_until_corruption(files: FileSystem, path: str) -> tuple[list[Segment],
         file = f"{path}/{name}"
         try:
             data = read_file(files, file)
-            segments.append(open_segment(file, data, segments[-1] if segments else None))
+            segments.append(decode_segment_header(file, data, segments[-1] if segments else None))
             read_frames(segments[-1], data, last=name == names[-1])
         except CorruptLog as error:
             return segments, error

@@ -228,7 +228,7 @@ class Bootstrap:
                 registry.election,
             )
 
-    def accept_invitation(self, leader: str) -> None:
+    def add_inviter_address(self, leader: str) -> None:
         """Add a leader's address to those that are queried."""
         self._invited_by = leader
 

@@ -183,7 +183,7 @@ class JournalReplica:
         Return whether the store's history includes `position`, which was read from it earlier.
         """
         kind, writer, number = position
-        return kind != "store" or self._replay.has_batch(writer, number)
+        return kind != "store" or self._replay.may_have_seen_batch(writer, number)
 
     @property
     def term(self) -> int:
@@ -244,7 +244,7 @@ class JournalReplica:
         Handle a member that stopped listening. If it was the leader, try to replace it.
 
         The first member to append its claim wins. A leader that was not reachable just before may
-        be alive behind a firewall, and is left to `_check_leader`.
+        be alive behind a firewall, and is left to `_probe_or_replace_leader`.
         """
         was_reachable = self._loop.time() <= self.last_contact.get(member, -math.inf) + PROBE_AFTER_S
         if member == self._replay.leader and was_reachable and self.running:
@@ -457,7 +457,7 @@ class JournalReplica:
                 self._report_store_error(error)
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    def _restart_read(self) -> None:
+    def _interrupt_read(self) -> None:
         if self._read_timeout is not None:
             with suppress(RuntimeError):  # The read is already ending.
                 self._read_timeout.reschedule(self._loop.time())
@@ -570,16 +570,16 @@ class JournalReplica:
                     self.last_contact[member] = now
             if self.store_error or now >= next_check:
                 next_check = now + STORE_CHECK_INTERVAL_S
-                await self._check_store()
+                await self._poll_store_position()
             if not self.store_error:
-                self._check_leader()
+                self._probe_or_replace_leader()
                 if self.is_leader:  # Only one member needs to take snapshots.
                     self._snapshots.save_if_due(self._replay)
             elif self.is_leader and now > self.current_at + STEP_DOWN_AFTER_S:
                 self._yield_leadership()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def _check_store(self) -> None:
+    async def _poll_store_position(self) -> None:
         before, started = self._replay.position, self._loop.time()
         try:
             last_position = await self._fetch_last_position()
@@ -596,7 +596,7 @@ class JournalReplica:
         """
         position = self._replay.position
         if last_position < before or (last_position > position == self._behind_at):
-            self._restart_read()  # The store lost entries, or the watch has stalled.
+            self._interrupt_read()  # The store lost entries, or the watch has stalled.
             return
         self._behind_at = position if last_position > position else 0
         self.current_at = started
@@ -608,7 +608,7 @@ class JournalReplica:
             log.info("the external store is available again")
             self.store_error = ""
 
-    def _check_leader(self) -> None:
+    def _probe_or_replace_leader(self) -> None:
         """Probe an unreachable leader through the store, and replace it if it does not respond."""
         replay, now = self._replay, self._loop.time()
         if self.id not in replay.registry.members or self.is_leader:

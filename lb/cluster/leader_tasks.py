@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from lb.cluster.feature_level import ROLLBACK_WINDOW_S, common_feature_level
-from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk
+from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk_problem
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
 from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry
@@ -29,7 +29,7 @@ from lb.registry import (
     PatchBackend,
     RaiseFeatureLevel,
     VoteOnRollout,
-    encode_member,
+    encode_member_context,
     find_member,
 )
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
@@ -204,7 +204,7 @@ class LeaderTasks:
     async def _expire_due(self) -> None:
         """Expire leases, locks and rollouts that are due, after confirming leadership."""
         replica, timers = self._replica, self._timers
-        if timers.is_due(replica.registry, self._loop.time()):
+        if timers.poll_expiry_due(replica.registry, self._loop.time()):
             await replica.read_barrier()
             now, wall = self._loop.time(), self._wall()
             for command in timers.expiry_commands(replica.registry, now, self._own_name, wall):
@@ -371,7 +371,7 @@ class LeaderTasks:
             )
 
     async def _commit_conf_change(self, kind: MemberChange, member: Member, by: Actor) -> None:
-        context = encode_member(member.name, member.address, by, self._wall())
+        context = encode_member_context(member.name, member.address, by, self._wall())
         await self._replica.change_membership(kind, member.id, context)
 
     # --- Feature levels and leadership transfer -----------------------------------------------
@@ -394,15 +394,15 @@ class LeaderTasks:
 
     async def _raise_feature_level(self) -> None:
         """Raise the feature level once the rollback window has passed on every member."""
-        if self._permanent_feature_level() <= self._replica.registry.level:
+        if self._finalizable_feature_level() <= self._replica.registry.level:
             return
         await self._poll_members()  # A member may have been downgraded since its last report.
-        if (level := self._permanent_feature_level()) > self._replica.registry.level:
+        if (level := self._finalizable_feature_level()) > self._replica.registry.level:
             by = Actor(member=self._own_name, source="group")
             command = RaiseFeatureLevel(by=by, at=self._wall(), level=level)
             await self._replica.propose(command, self._replica.term)
 
-    def _permanent_feature_level(self) -> int:
+    def _finalizable_feature_level(self) -> int:
         """Return the feature level that can be made permanent now."""
         registry, reports = self._replica.registry, self._reports()
         if registry.level >= FEATURE_LEVEL or self.rollback_window_left_s():
@@ -435,6 +435,6 @@ class LeaderTasks:
         """Transfer leadership to a voter with a healthy disk. Keep it if there is none."""
         successor = self.pick_successor(healthy_disk=True)
         if successor is not None and self._replica.status().transferee == NO_MEMBER:
-            problem = describe_disk(self._replica.disk_problem)
+            problem = describe_disk_problem(self._replica.disk_problem)
             log.error("the cluster leader's disk %s: transferring leadership to %s", problem, successor.name)
             self._replica.transfer_leadership(successor.id)

@@ -96,7 +96,7 @@ class ClusterMember:
         self.peers: PeerTransport | None = None
         self.identity: MemberIdentity | None = None
         self.halted: HaltReason | None = None
-        self.bootstrap = StoreBootstrap(self) if self._has_store else Bootstrap(self)
+        self.bootstrap = StoreBootstrap(self) if self._has_external_store else Bootstrap(self)
         self.monitor = MemberMonitor(self)
         self.leader_logger = LeaderChangeLogger(
             self._describe_leader, lambda: self.replica is not None and self.halted is None
@@ -151,7 +151,7 @@ class ClusterMember:
 
     async def _resume_or_bootstrap(self, failed_disk: str) -> None:
         """Resume as the member stored in data_dir, or bootstrap if new and without peers."""
-        if self._has_store:
+        if self._has_external_store:
             return  # `serve` connects to the store in the background.
         self.identity = identity = await asyncio.to_thread(self._read_identity)
         if identity is not None and identity.stage is MemberStage.MEMBER:
@@ -169,7 +169,7 @@ class ClusterMember:
                 reason = f"{LOG_ROLLED_BACK}; {REJOIN_HINT}"
                 self.identity = await asyncio.to_thread(self.files.record_halt, identity, reason)
                 self._stop_participating("stopped-apply", reason)
-        elif self._is_alone:
+        elif self._has_no_configured_peers:
             await self.bootstrap.bootstrap(self.active.stored)
 
     async def serve(
@@ -300,17 +300,17 @@ class ClusterMember:
             await replica.close()
 
     @property
-    def _has_store(self) -> bool:
+    def _has_external_store(self) -> bool:
         config = self.config()
         return config is not None and config.store is not None
 
     @property
     def has_left_store(self) -> bool:
         """Whether the registry was migrated out of the store, so that no instance should join."""
-        return self._has_store and bool(self.registry.moved)
+        return self._has_external_store and bool(self.registry.moved)
 
     @property
-    def _is_alone(self) -> bool:
+    def _has_no_configured_peers(self) -> bool:
         """Whether the config lists no other instances to query."""
         config = self.config()
         return config is None or (not config.join and set(config.members) == {self.name})
@@ -319,7 +319,7 @@ class ClusterMember:
         """Load the member identity, discarding the log of an interrupted bootstrap or join."""
         identity = self.files.read()
         if identity is None:
-            return self.files.recover_from_log() if self.files.has_log else None
+            return self.files.recover_identity_from_log() if self.files.has_log else None
         if identity.stage is MemberStage.MEMBER:
             if not self.files.has_log:
                 log.warning(
@@ -670,7 +670,7 @@ class ClusterMember:
     def on_removed(self) -> None:
         """Report that this member was removed from the cluster, and stop its replica."""
         if self.halted is None:
-            what = "member.json" if self._has_store else "raft/"
+            what = "member.json" if self._has_external_store else "raft/"
             hint = f"stop this instance; to rejoin, remove {what} from its data_dir"
             self._stop_participating("removed", f"this instance was removed from the cluster; {hint}")
             self._leader = NO_MEMBER

@@ -141,7 +141,7 @@ class IdentityFiles:
             )
         return identity
 
-    def recover_from_log(self) -> MemberIdentity:
+    def recover_identity_from_log(self) -> MemberIdentity:
         """Recreate a missing `member.json` from the identity stored in the log."""
         identity = _to_member_identity(read_log(self._files, self.log_path).recovered.identity)
         self.write(identity)

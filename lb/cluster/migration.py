@@ -16,7 +16,7 @@ from pydantic_core import PydanticCustomError
 from lb.cluster.member import ClusterMember
 from lb.cluster.proposals import RefusedError, raise_if_refused
 from lb.cluster.replay import JournalState
-from lb.cluster.store_bootstrap import registry_for_store
+from lb.cluster.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.config.cluster import Cluster as GroupConfig
@@ -58,7 +58,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
     journal = await asyncio.to_thread(create_journal, target)
     try:
         await journal.open()
-        version = await _require_unused(journal, cluster.registry, undo=not to)
+        version = await _require_unused_store(journal, cluster.registry, undo=not to)
         result = await _commit_new_location(cluster, to, by)
         return result | (await _copy_to_store(cluster, journal, version, by) if to else {})
     except StoreError as error:
@@ -86,7 +86,7 @@ def destination_config(config: GroupConfig | None, url: str, password: str) -> G
 
 
 async def _copy_to_store(cluster: ClusterMember, journal: Journal, version: int, by: Actor) -> dict[str, Any]:
-    copied = JournalState(registry_for_store(cluster.registry, cluster.wall())).snapshot()
+    copied = JournalState(registry_to_seed_store(cluster.registry, cluster.wall())).snapshot()
     try:
         if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
             raise StoreError(
@@ -99,7 +99,7 @@ async def _copy_to_store(cluster: ClusterMember, journal: Journal, version: int,
     return {"revision_there": copied.registry.revision}
 
 
-async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -> int:
+async def _require_unused_store(journal: Journal, registry: Registry, *, undo: bool) -> int:
     """
     Return the version of the snapshot that may be overwritten, or 0 if there is none.
 

@@ -340,7 +340,7 @@ class ClusterOperations(LeaderRpc):
 
     def rpc_handlers(self) -> Mapping[str, RpcHandler]:
         """Return the RPC handlers that peers may call, by method name."""
-        own = {"who": self._handle_who, "join": self._handle_join, "invite": self._handle_invite}
+        own = {"who": self._handle_identity_query, "join": self._handle_join, "invite": self._handle_invite}
         return {**{name: with_rpc_errors(each) for name, each in own.items()}, **self.leader_rpc_handlers()}
 
     def status_report(self) -> JsonDict:
@@ -365,7 +365,7 @@ class ClusterOperations(LeaderRpc):
         config, replica = self._cluster.config(), self._cluster.replica
         return ((config and config.store) or "") if replica and not replica.has_embedded_log else ""
 
-    async def _handle_who(self, _: PeerIdentity, __: JsonDict) -> JsonDict:
+    async def _handle_identity_query(self, _: PeerIdentity, __: JsonDict) -> JsonDict:
         cluster = self._cluster
         replica = cluster.replica
         leader = cluster.registry.members.get(cluster.leader)
@@ -411,7 +411,7 @@ class ClusterOperations(LeaderRpc):
         cluster = self._cluster
         if cluster.replica is not None or cluster.halted is not None:
             raise RefusedError("conflict", f"{cluster.name} already belongs to a cluster")
-        cluster.bootstrap.accept_invitation(params["leader"])
+        cluster.bootstrap.add_inviter_address(params["leader"])
         return {"name": cluster.name}
 
 

@@ -170,7 +170,7 @@ class JournalState:
             del self._writers[next(iter(self._writers))]
         return [self._apply_item(item) for item in batch.items]
 
-    def has_batch(self, writer: int, number: int) -> bool:
+    def may_have_seen_batch(self, writer: int, number: int) -> bool:
         """Return whether a batch was seen, or may have been because its writer was evicted."""
         evicted = len(self._writers) >= WRITERS_MAX and writer not in self._writers
         return evicted or self._writers.get(writer, 0) >= number

@@ -120,7 +120,7 @@ class Snapshotter:
         """
         index = self._log.snapshot_meta().index
         if keep_trailing:
-            index = self._log.trailing_start_index(index, TRAILING_ENTRIES, TRAILING_BYTES)
-        index = self._node.compact(index)
+            index = self._log.retained_tail_start(index, TRAILING_ENTRIES, TRAILING_BYTES)
+        index = self._node.prepare_compaction(index)
         self._log.compact(index)
         self._disk.compact(index)

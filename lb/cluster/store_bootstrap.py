@@ -22,7 +22,15 @@ from lb.cluster.replica import Replica
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.raft.membership import MemberChange
-from lb.registry import FEATURE_LEVEL, Actor, Member, Registry, bumped_revision, encode_member, find_member
+from lb.registry import (
+    FEATURE_LEVEL,
+    Actor,
+    Member,
+    Registry,
+    bumped_revision,
+    encode_member_context,
+    find_member,
+)
 from lb.registry.revision_bump import REVISION_BUMP
 
 # An instance with the same name is replaced after this long without a response.
@@ -82,7 +90,7 @@ class StoreBootstrap(Bootstrap):
         stored = await asyncio.to_thread(self._newest_local_registry)
         registry = Registry(id=new_cluster_id(), level=FEATURE_LEVEL)
         if stored is not None:
-            registry = registry_for_store(stored, self._cluster.wall())
+            registry = registry_to_seed_store(stored, self._cluster.wall())
         await journal.save(JournalState(registry).snapshot().encode(), 0, 0)
         replay = await read_snapshot(journal)
         if replay is None:
@@ -174,7 +182,7 @@ class StoreBootstrap(Bootstrap):
         if previous is not None and previous.id == identity.member:
             return
         by = Actor(member=cluster.name, source="group")
-        context = encode_member(cluster.name, cluster.address, by, cluster.wall())
+        context = encode_member_context(cluster.name, cluster.address, by, cluster.wall())
         if previous is not None:
             await self._require_unresponsive(previous)
             await replica.change_membership(MemberChange.REMOVE, previous.id, context)
@@ -220,6 +228,6 @@ async def read_snapshot(journal: Journal) -> JournalState | None:
     return await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
 
 
-def registry_for_store(registry: Registry, at: float) -> Registry:
+def registry_to_seed_store(registry: Registry, at: float) -> Registry:
     """Prepare a registry to seed a store, bumping its revision so that none is reused."""
     return replace(registry, revision=bumped_revision(registry, at), members={}, removed=(), moved="")

@@ -28,7 +28,7 @@ class AcmeHostName(HostPattern):
         name = HostPattern.parse(self, value)
         if name.startswith("*."):
             raise value_error(
-                (f"{quote_value(name)} is a wildcard, which requires the unsupported DNS-01 challenge"),
+                f"{quote_value(name)} is a wildcard, which requires the unsupported DNS-01 challenge",
                 "list each host name, or obtain the certificate with certbot: see docs/how-to/tls.md",
             )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():

@@ -8,7 +8,7 @@ from pydantic import field_validator, model_validator
 
 from lb.config.http_types import HostPattern, Network
 from lb.config.secrets import BearerToken
-from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
+from lb.config.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.value_types import Choice, Integer, ListenAddress, quote_value, value_error
 from lb.registry.validate import WEIGHT_MAX
 
@@ -94,7 +94,7 @@ class Admin(Section):
 
     noun = "[admin]"
 
-    address: Annotated[str, ListenAddress()] = restart_setting(
+    address: Annotated[str, ListenAddress()] = restart_only_setting(
         "127.0.0.1:9900",
         "Address of the admin API. An address other than loopback or a Unix socket (created with"
         " mode 0660) requires tls and tokens.",
@@ -107,12 +107,12 @@ class Admin(Section):
         " need a token. Clients on a Unix socket never need one.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
-    tls: AdminTls | None = restart_setting(
+    tls: AdminTls | None = restart_only_setting(
         None,
         "Serve the admin API over TLS. The certificate is reloaded when its files change.",
         {"cert": "a.pem", "key": "a.key"},
     )
-    client_ca: File | None = restart_setting(
+    client_ca: File | None = restart_only_setting(
         None,
         "CA certificates (PEM file) for verifying the client certificates of admin API clients"
         " (mTLS). If unset, no client certificate is requested.",
@@ -123,7 +123,7 @@ class Admin(Section):
         "Additional host names under which browsers can access the admin API and the dashboard.",
         ["lb.example.com"],
     )
-    probe_address: Annotated[str, ListenAddress()] | None = restart_setting(
+    probe_address: Annotated[str, ListenAddress()] | None = restart_only_setting(
         None, "Additional plain HTTP address that serves only /livez, /readyz and /metrics.", "0.0.0.0:9902"
     )
 

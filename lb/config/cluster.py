@@ -9,7 +9,7 @@ from pydantic import model_validator
 
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.secrets import PlainSecret, SharedSecrets
-from lb.config.section import File, NameStr, OneOrMany, Section, restart_setting, setting
+from lb.config.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.store import StoreTls, StoreUrl
 from lb.config.value_types import (
     Choice,
@@ -102,28 +102,28 @@ class Cluster(Section):
 
     noun = "[cluster]"
 
-    listen: Annotated[str, ClusterListenAddress()] = restart_setting(
+    listen: Annotated[str, ClusterListenAddress()] = restart_only_setting(
         ..., "Address on which this instance accepts connections from other cluster members.", "10.0.0.1:9901"
     )
-    members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_setting(
+    members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_only_setting(
         {},
         "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
         " address at which the other members reach it.",
         {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
     )
-    join: OneOrMany[Annotated[str, MemberAddress()]] = restart_setting(
+    join: OneOrMany[Annotated[str, MemberAddress()]] = restart_only_setting(
         [],
         "Addresses of members of an existing cluster to join. Use it instead of `members` or in"
         " addition to it.",
         ["10.0.0.2:9901"],
     )
-    voter: Annotated[Literal["auto"] | bool, Voter()] = restart_setting(
+    voter: Annotated[Literal["auto"] | bool, Voter()] = restart_only_setting(
         "auto",
         'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
         " has fewer voters than `voters`.",
         False,
     )
-    voters: Annotated[int, Integer(1, VOTERS_MAX)] = restart_setting(
+    voters: Annotated[int, Integer(1, VOTERS_MAX)] = restart_only_setting(
         3,
         "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
         " tolerate two.",

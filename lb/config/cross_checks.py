@@ -241,12 +241,12 @@ def _check_accel_redirects(config: Config) -> Iterator[Finding]:
             elif not target.internal:
                 hint = f"add internal = true to [route.{wanted}]"
                 yield Finding(path, f"route {quote_value(wanted)} is not an internal route", hint)
-            elif key := _disjoint_condition(route, target):
+            elif key := _disjoint_match_key(route, target):
                 message = f"route {quote_value(wanted)} has no {key} in common with this route"
                 yield Finding(path, message, f"remove {key} from [route.{wanted}], or extend it")
 
 
-def _disjoint_condition(one: Route, other: Route) -> str:
+def _disjoint_match_key(one: Route, other: Route) -> str:
     """Return "listener" or "host" if no request can match both routes because of that key."""
     if one.listener and other.listener and not set(one.listener) & set(other.listener):
         return "listener"

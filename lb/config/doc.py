@@ -16,7 +16,7 @@ from lb.config.plugin_settings import build_settings_section
 from lb.config.plugins import discover_plugins
 from lb.config.schema import Backend, Config, Health, PluginEntry, RouteCache, Section, Target, Upstream
 from lb.config.section import config_keys, find_section_type
-from lb.config.value_types import Choice, Name, ValueType, keywords_or, or_variable
+from lb.config.value_types import Choice, Name, ValueType, allow_env_variable, keywords_or_schema
 from lb.errors import OperatorError
 from lb.plugin.loader import load_plugin_class
 
@@ -76,12 +76,12 @@ def json_schema() -> dict[str, Any]:
         "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
     }
     definitions = schema["$defs"]
-    plugin_name = keywords_or(_add_plugin_settings(definitions), Name().schema())
-    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = or_variable(plugin_name)["anyOf"]
+    plugin_name = keywords_or_schema(_add_plugin_settings(definitions), Name().schema())
+    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = allow_env_variable(plugin_name)["anyOf"]
     # Short forms: a string for a backend or plugin, and a boolean for a route's cache.
     short_forms: dict[type[Section], dict[str, Any]] = {
         Backend: {"type": "string"},
-        PluginEntry: or_variable(plugin_name),
+        PluginEntry: allow_env_variable(plugin_name),
         RouteCache: {"type": "boolean"},
     }
     for section, short in short_forms.items():
@@ -140,9 +140,9 @@ def _builtin_names_rule(plugin_names: list[str]) -> dict[str, Any]:
     def only_options(section: type[Section], key: str) -> dict[str, Any]:
         kind = _field_value_type(section.model_fields[key])
         assert kind is not None, "internal error: the key has no value type"
-        return or_variable(kind.schema()["anyOf"][0])
+        return allow_env_variable(kind.schema()["anyOf"][0])
 
-    name = or_variable({"enum": plugin_names})
+    name = allow_env_variable({"enum": plugin_names})
     entry = {"if": {"type": "string"}, "then": name, "else": table(use=name)}
     entries = entry | {"items": entry}
     upstream = table(

@@ -21,9 +21,9 @@ from lb.config.value_types import (
     coerce_int,
     did_you_mean,
     is_number,
-    keywords_or,
+    keywords_or_schema,
     quote_value,
-    suggest,
+    suggestion_hint,
     value_error,
 )
 from lb.errors import ClientError
@@ -79,7 +79,7 @@ class ChoiceOrPlugin(ValueType):
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or((*self.options, *dict(self.aliases)), Name().schema())
+        return keywords_or_schema((*self.options, *dict(self.aliases)), Name().schema())
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,11 +96,11 @@ class UrlPath(ValueType):
             path = _BEFORE_PATH.sub("", text.strip(), 1).partition("#")[0]
             path = quote("/" + path, safe=_PATH_SAFE_CHARS)
             raise value_error(
-                f"{quote_value(text)} is not a path", suggest(path) if text else 'for example "/x"'
+                f"{quote_value(text)} is not a path", suggestion_hint(path) if text else 'for example "/x"'
             )
         path, mark, _ = text.partition("?")
         if mark and not self.query:
-            raise value_error("this path must not have a query string", suggest(path))
+            raise value_error("this path must not have a query string", suggestion_hint(path))
         return text
 
     def schema(self) -> dict[str, Any]:
@@ -119,19 +119,19 @@ class PathPattern(ValueType):
         if text.startswith("~*"):
             pattern = text.removeprefix("~*").strip()
             raise value_error(
-                '"~*" is not supported for case-insensitive matching', suggest(f"~(?i){pattern}")
+                '"~*" is not supported for case-insensitive matching', suggestion_hint(f"~(?i){pattern}")
             )
         nginx_match = _NGINX_PATH.fullmatch(text)
         if nginx_match is not None:
             mark = "" if "^" in nginx_match[1] else nginx_match[1][0]
-            raise value_error(f"{quote_value(text)} is not a path", suggest(mark + nginx_match[2]))
+            raise value_error(f"{quote_value(text)} is not a path", suggestion_hint(mark + nginx_match[2]))
         if text.startswith(("^", "!")):
-            hint = suggest(f"~{text}") if text[0] == "^" else ""
+            hint = suggestion_hint(f"~{text}") if text[0] == "^" else ""
             raise value_error(f"{quote_value(text)} is not a path", hint)
         items = [_RULE_PREFIXES[rule] + path for rule, path in _PATH_RULE.findall(text)]
         items = items or re.split(r"(?<![\s,]),*+\s[\s,]*+(?=/)", text.strip())
         if not text.startswith("~") and items != [text] and items[0][:1] in {"/", "=", "~"}:
-            hint = suggest(items[0]) if len(items) == 1 else _suggest_list(items)
+            hint = suggestion_hint(items[0]) if len(items) == 1 else _suggest_list(items)
             raise value_error(f"{quote_value(text)} is not a path", hint)
         if not text.startswith("~"):
             if "*" in text and not text.startswith("="):
@@ -149,7 +149,7 @@ class PathPattern(ValueType):
         if _ANCHORED_WITHOUT_SLASH.fullmatch(text):
             raise value_error(
                 "no request can match this regular expression, because every path starts with /",
-                suggest(f"~^/{text[2:]}"),
+                suggestion_hint(f"~^/{text[2:]}"),
             )
         return text
 
@@ -161,14 +161,14 @@ def _suggest_pattern(text: str) -> str:
     """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
-        return f'{suggest(prefix)}: a path matches as a prefix without "*"'
+        return f'{suggestion_hint(prefix)}: a path matches as a prefix without "*"'
     start = "^" if text.startswith("/") else ""
     pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)
     pattern = re.sub(  # `{jpg,png}`
         r"\\\{([^{},]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
     )
-    return f"{suggest(f'~{start}{pattern}$')}, which is a regular expression"
+    return f"{suggestion_hint(f'~{start}{pattern}$')}, which is a regular expression"
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,14 +210,14 @@ class Method(ValueType):
             return text
         is_pattern = not set(text).isdisjoint("*|!~^$")  # Valid in a token, but in no real method.
         if guess or is_pattern or text in FORBIDDEN_METHODS or TOKEN.fullmatch(text) is None:
-            hint = suggest(guess[0]) if guess and not text.startswith("!") else ""
+            hint = suggestion_hint(guess[0]) if guess and not text.startswith("!") else ""
             if len(items := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
                 hint = _suggest_list(items)
             raise value_error(f"{quote_value(text)} is not a supported HTTP method", hint)
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
+        return keywords_or_schema(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,11 +237,11 @@ class Network(ValueType):
             hint = ""
             if "host bits" in str(error):
                 guess = unmap_ipv4_network(ip_network(text, strict=False))
-                hint = f"{suggest(str(guess))}, or a single address without a prefix length"
+                hint = f"{suggestion_hint(str(guess))}, or a single address without a prefix length"
             raise value_error(f"{quote_value(text)} is not a network", hint) from None
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
+        return keywords_or_schema(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,7 +315,7 @@ class Rate(ValueType):
         if found is None or not float(found[1]):
             hint = 'for example "100/s", "30/m" or "5000/h"'
             if guess := _LOOSE_RATE.fullmatch(text.lower()):
-                hint = suggest(f"{guess[1]}/{guess[2]}")
+                hint = suggestion_hint(f"{guess[1]}/{guess[2]}")
             raise value_error(f"{quote_value(text)} is not a rate", hint)
         if not 1 / NUMBER_MAX <= float(found[1]) <= NUMBER_MAX:
             raise value_error(f"{quote_value(text)} is out of range", 'for example "100/s"')
@@ -360,7 +360,7 @@ class Statuses(ValueType):
             found = _STATUSES.fullmatch(part.strip())
             if found is None or not 100 <= int(found[1]) <= int(found[2] or found[1]) <= 599:
                 guess = re.sub(r"\b([1-5])xx\b", r"\g<1>00-\g<1>99", text.lower())
-                hint = suggest(guess) if guess != text else 'for example "200-399"'
+                hint = suggestion_hint(guess) if guess != text else 'for example "200-399"'
                 raise value_error(f"{quote_value(part.strip())} is not a status code or range", hint)
         return text.replace(" ", "")
 
@@ -417,7 +417,7 @@ class BackendHost(ValueType):
         return HostHeader().parse(text)
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
+        return keywords_or_schema(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,7 +465,7 @@ def _suggest_hosts(text: str) -> str:
     if len(hosts) != 1:
         return _suggest_list(hosts) if hosts else ""
     rest = text.partition("://")[2] or text
-    return suggest(hosts[0]) + (
+    return suggestion_hint(hosts[0]) + (
         "; put the rest of the URL in path"
         if "/" in rest.rstrip("/")
         else "; the port is ignored when matching hosts"
@@ -504,4 +504,6 @@ class RequestKey(ValueType):
         return f"header:{name.lower()}" if source == "header" else text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or(self.keywords, {"type": "string", "pattern": f"^(header|cookie):{TOKEN.pattern}$"})
+        return keywords_or_schema(
+            self.keywords, {"type": "string", "pattern": f"^(header|cookie):{TOKEN.pattern}$"}
+        )

@@ -40,7 +40,7 @@ _REMOVE: Final = "remove it"
 _BUILTIN_DEFAULTS: Final = Upstream(health=Health())
 
 
-class Ineffective(NamedTuple):
+class IneffectiveSetting(NamedTuple):
     """A setting without effect: its key path, the reason and the fix."""
 
     path: Path
@@ -48,22 +48,24 @@ class Ineffective(NamedTuple):
     hint: str
 
 
-def find_ineffective_settings(config: Config) -> Iterator[Ineffective]:
+def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     """Yield the settings that have no effect. The config must be free of other errors."""
     yield from _check_instance(config)
     yield from _check_redaction(config)
     for name, listener in config.listener.items():
-        yield from _under(("listener", name), _check_listener(listener))
+        yield from _with_path_prefix(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
-        yield from _under(("route", name), _check_route(route, config))
+        yield from _with_path_prefix(("route", name), _check_route(route, config))
         for index, entry in enumerate(route.plugins):
-            yield from _under(("route", name, "plugins", index), _check_route_plugin(entry, route, config))
+            yield from _with_path_prefix(
+                ("route", name, "plugins", index), _check_route_plugin(entry, route, config)
+            )
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        yield from _under(path, _check_plugin(entry))
+        yield from _with_path_prefix(path, _check_plugin(entry))
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
-        yield from _under(("upstream", name), _check_upstream(upstream, defaults))
-        yield from _under(("upstream", name), _check_upstream_tls(upstream, defaults))
+        yield from _with_path_prefix(("upstream", name), _check_upstream(upstream, defaults))
+        yield from _with_path_prefix(("upstream", name), _check_upstream_tls(upstream, defaults))
 
 
 def unused_section_warnings(config: Config) -> Iterator[str]:
@@ -73,13 +75,13 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     They are not errors, because removing the last route or listener that uses one must not make the
     rest of the config invalid.
     """
-    if _changed_keys(config.cache) and not any(route.cache for route in config.route.values()):
+    if _non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
         yield "[cache] is not used, because no route has cache = true"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
-    if _changed_keys(config.acme) and not any(each.acme for each in certificates):
+    if _non_default_keys(config.acme) and not any(each.acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
     if config.cluster is not None and config.cluster.store is not None:
-        for key in _changed_keys(config.cluster, "voter", "voters", "election"):
+        for key in _non_default_keys(config.cluster, "voter", "voters", "election"):
             yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
     catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
     for name, listener in config.listener.items():
@@ -93,25 +95,25 @@ def _matches_everything(route: Route) -> bool:
     return not any(conditions) and (not route.path or "/" in route.path)
 
 
-def _under(prefix: Path, found: Iterator[Ineffective]) -> Iterator[Ineffective]:
+def _with_path_prefix(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
     return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
-def _no_effect(key: str, reason: str, hint: str = _REMOVE) -> Ineffective:
+def _no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> IneffectiveSetting:
     """Describe a dotted key that has no effect. `reason` continues "KEY has no effect"."""
-    return Ineffective(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
+    return IneffectiveSetting(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
 
 
-def _changed_keys(section: Section, *keys: str) -> list[str]:
+def _non_default_keys(section: Section, *keys: str) -> list[str]:
     """Return those of `keys`, or of all keys, whose value differs from the default."""
     fields = type(section).model_fields
     return [key for key in keys or fields if getattr(section, key) != fields[key].default]
 
 
-def _check_instance(config: Config) -> Iterator[Ineffective]:
+def _check_instance(config: Config) -> Iterator[IneffectiveSetting]:
     for index, token in enumerate(config.admin.tokens):
-        if token.role != "register" and _changed_keys(token, "weight_max"):
-            yield Ineffective(
+        if token.role != "register" and _non_default_keys(token, "weight_max"):
+            yield IneffectiveSetting(
                 ("admin", "tokens", index, "weight_max"),
                 f"weight_max has no effect on a token with role {token.role}",
                 'remove it, or set role = "register"',
@@ -120,24 +122,24 @@ def _check_instance(config: Config) -> Iterator[Ineffective]:
     if cluster is not None and cluster.store and (cluster.store_password or cluster.store_password_file):
         store = parse_store_url(cluster.store)
         if not store.user and store.kind != "redis":  # Redis has a default user.
-            yield Ineffective(
+            yield IneffectiveSetting(
                 ("cluster", "store"),
                 f"the store password has no effect, because the {store.kind} URL has no user name",
                 f'add the user, as in "{store.kind}://accord@{store.servers[0]}"',
             )
     kubernetes = config.kubernetes
-    if (kubernetes.server or "").startswith("http://") and _changed_keys(kubernetes, "ca"):
-        yield _no_effect("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
+    if (kubernetes.server or "").startswith("http://") and _non_default_keys(kubernetes, "ca"):
+        yield _no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
     if not config.cache.memory:
         for name in (name for name, route in config.route.items() if route.cache):
-            yield Ineffective(
+            yield IneffectiveSetting(
                 ("route", name, "cache"),
                 "cache has no effect, because cache.memory is 0",
                 "increase memory in [cache], or remove this key",
             )
 
 
-def _check_redaction(config: Config) -> Iterator[Ineffective]:
+def _check_redaction(config: Config) -> Iterator[IneffectiveSetting]:
     """Find log fields in `redact`, which would be taken for header names and still be logged."""
     template = config.access_log.format
     template = COMBINED if template in ("json", "combined") else template
@@ -145,7 +147,7 @@ def _check_redaction(config: Config) -> Iterator[Ineffective]:
     for index, name in enumerate(map(str.lower, config.access_log.redact)):
         if name in TEMPLATE_FIELDS and name not in headers:
             hint = "to omit this field, set format to a template without it"
-            yield Ineffective(
+            yield IneffectiveSetting(
                 ("access_log", "redact", index),
                 f'{quote_value(name)} is a field of the access log, but only "query" and headers can be'
                 " redacted",
@@ -153,10 +155,10 @@ def _check_redaction(config: Config) -> Iterator[Ineffective]:
             )
 
 
-def _check_listener(listener: Listener) -> Iterator[Ineffective]:
+def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
     limits = listener.limits
     if limits.request_line > max(limits.header_size, ListenerLimits().request_line):
-        yield _no_effect(
+        yield _no_effect_finding(
             "limits.request_line",
             f"above limits.header_size ({Size().serialize(limits.header_size)}), which includes the"
             " request line",
@@ -164,14 +166,14 @@ def _check_listener(listener: Listener) -> Iterator[Ineffective]:
         )
     on_unix = [address.startswith("unix:") for address in listener.address]
     if all(on_unix) and limits.connections_per_client and not listener.proxy_protocol:
-        yield _no_effect(
+        yield _no_effect_finding(
             "limits.connections_per_client",
             "on a Unix socket, whose clients have no IP address",
             "use limits.connections, or enable proxy_protocol",
         )
     trusted = {network == "unix" for network in listener.trusted_proxies}
     if listener.proxy_protocol and trusted.isdisjoint(on_unix):
-        yield Ineffective(
+        yield IneffectiveSetting(
             ("trusted_proxies",),
             "no client of this listener can match trusted_proxies, so proxy_protocol rejects every"
             " connection",
@@ -179,37 +181,39 @@ def _check_listener(listener: Listener) -> Iterator[Ineffective]:
         )
 
 
-def _check_route(route: Route, config: Config) -> Iterator[Ineffective]:
+def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     upstreams = [config.upstream[name] for name in route.upstream_names()]
-    has_upgrades = bool(route.upgrade and _changed_keys(route, "upgrade"))
+    has_upgrades = bool(route.upgrade and _non_default_keys(route, "upgrade"))
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
-        for key in _changed_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
-            yield _no_effect(key, "on a route without an upstream")
+        for key in _non_default_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
+            yield _no_effect_finding(key, "on a route without an upstream")
     elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
-        yield _no_effect(
+        yield _no_effect_finding(
             "upgrade",
             'with an upstream that has protocol = "h2", because HTTP/2 has no Upgrade header',
             "remove it, or use an HTTP/1.1 upstream for this route",
         )
     if route.respond is not None and route.timeout:
-        yield _no_effect("timeout", "on a fixed response")
+        yield _no_effect_finding("timeout", "on a fixed response")
     if route.method and not {"GET", "HEAD"} & set(route.method):
-        for key in _changed_keys(route, "files", "cache"):
-            yield _no_effect(key, "on a route that matches neither GET nor HEAD", 'add "GET" to method')
+        for key in _non_default_keys(route, "files", "cache"):
+            yield _no_effect_finding(
+                key, "on a route that matches neither GET nor HEAD", 'add "GET" to method'
+            )
 
 
-def _check_plugin(entry: PluginEntry) -> Iterator[Ineffective]:
+def _check_plugin(entry: PluginEntry) -> Iterator[IneffectiveSetting]:
     """Check what a plugin cannot check itself, because it does not see which keys were written."""
     settings = entry.settings
     if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
         for key in ("sample", "service"):
             if key in settings:
                 hint = 'add endpoint = "http://127.0.0.1:4318/v1/traces"'
-                yield _no_effect(key, "without an endpoint to export spans to", hint)
+                yield _no_effect_finding(key, "without an endpoint to export spans to", hint)
 
 
-def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[Ineffective]:
+def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     """Check a bundled plugin against the route that it is on."""
     upstreams = [config.upstream[name] for name in route.upstream_names()]
     # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
@@ -217,22 +221,24 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
         entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings
     )
     if entry.use == "sticky" and not upstreams:
-        yield Ineffective((), "the sticky plugin has no effect on a route without an upstream", _REMOVE)
+        yield IneffectiveSetting(
+            (), "the sticky plugin has no effect on a route without an upstream", _REMOVE
+        )
     elif only_rewrites and route.respond is not None:
-        yield Ineffective(
+        yield IneffectiveSetting(
             (),
             "the rewrite plugin has no effect on a fixed response",
             "remove it; to redirect to a rewritten path, use the redirect plugin",
         )
     elif only_rewrites and "host" in entry.settings:
         if upstreams and all(each.host_header != "preserve" for each in upstreams):
-            yield _no_effect(
+            yield _no_effect_finding(
                 "host", "here, because the upstream's host_header replaces it", "remove one of them"
             )
     elif entry.use == "oidc":
         callback = entry.settings.get("callback", _OIDC_CALLBACK)
         if isinstance(callback, str) and not _has_oidc_route(config, callback):
-            yield Ineffective(
+            yield IneffectiveSetting(
                 ("callback",),
                 f"no route with the oidc plugin matches the callback path {quote_value(callback)}, so"
                 " no login can finish",
@@ -253,35 +259,35 @@ def _has_oidc_route(config: Config, callback: str) -> bool:
     )
 
 
-def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective]:
-    own = partial(_own_keys, upstream, defaults)
+def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    own = partial(_overridden_keys, upstream, defaults)
     if upstream.balance != "hash" and own("hash_key"):
-        yield _no_effect("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+        yield _no_effect_finding("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
     if upstream.balance == "hash" and own("slow_start"):
-        yield _no_effect(
+        yield _no_effect_finding(
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
         )
     if not upstream.limits.requests_per_backend and upstream.limits.queue:
         for key in own("limits.queue", "limits.queue_timeout"):
-            yield _no_effect(
+            yield _no_effect_finding(
                 key,
                 "without limits.requests_per_backend, because requests wait only for a backend that is"
                 " at its limit",
                 "add requests_per_backend to limits",
             )
     if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
-        yield _no_effect(
+        yield _no_effect_finding(
             "retries.statuses",
             "with attempts = 1, which counts the first attempt and so disables retries",
             "set retries.attempts to 2 or more",
         )
     if not upstream.outlier.errors and not defaults.outlier.errors:
         for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
-            yield _no_effect(
+            yield _no_effect_finding(
                 key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
             )
     if upstream.protocol == "h2" and own("keepalive.idle_max"):
-        yield _no_effect(
+        yield _no_effect_finding(
             "keepalive.idle_max",
             'with protocol = "h2", because requests share connections',
             "remove it; keepalive.idle sets how long an idle connection stays open",
@@ -291,13 +297,13 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
         yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
 
 
-def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective]:
+def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
-    keys = _own_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
+    keys = _overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
     if keys and upstream.backends:
         addresses = [parse_backend_address(each.address) for each in upstream.backends]
         if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
-            yield _no_effect(
+            yield _no_effect_finding(
                 "tls",
                 "here, because no backend uses TLS, so requests would be sent as plain text",
                 "put https:// before each backend's address, or remove tls",
@@ -306,24 +312,24 @@ def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[Inef
 
 def _check_health(
     upstream: Upstream, health: Health, own_keys: list[str], *, has_defaults: bool
-) -> Iterator[Ineffective]:
+) -> Iterator[IneffectiveSetting]:
     if not health.active:
         if own_keys or not has_defaults:
             hint = 'add path = "/healthz", or type = "tcp"'
             if health.service:
                 hint = 'add type = "grpc"'
-            yield _no_effect("health", "without a path or a type, because no health checks run", hint)
+            yield _no_effect_finding("health", "without a path or a type, because no health checks run", hint)
         return
     for key, types in _HEALTH_KEY_TYPES.items():
         if health.type not in types and f"health.{key}" in own_keys:
             hint = f'remove it, or set type = "{types[0]}"'
-            yield _no_effect(f"health.{key}", f'on a health check of type "{health.type}"', hint)
+            yield _no_effect_finding(f"health.{key}", f'on a health check of type "{health.type}"', hint)
     addresses = [each.address for each in upstream.backends or ()]
     if "health.port" in own_keys and addresses and all(each.startswith("unix:") for each in addresses):
-        yield _no_effect("health.port", "on backends that are Unix sockets")
+        yield _no_effect_finding("health.port", "on backends that are Unix sockets")
 
 
-def _own_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
+def _overridden_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
     """Return the dotted keys whose value is neither inherited nor the built-in default."""
     return [key for key in keys if _value_at(upstream, key) not in _default_values(defaults, key)]
 

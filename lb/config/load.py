@@ -14,7 +14,7 @@ from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.error_pages import read_error_pages
 from lb.config.find import find_config, state_directory
 from lb.config.plugins import validate_plugins
-from lb.config.rollout import AppliedRollout, StoredRollout, shared_digest
+from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_digest
 from lb.config.schema import Config, Node
 from lb.config.secret_files import read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles
@@ -139,11 +139,11 @@ def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
 
 def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:
     """
-    Return the digest of the sections that a rollout would replace; see `rollout.shared_digest`.
+    Return the digest of the sections that a rollout would replace; see `rollout.shared_sections_digest`.
     """
     files = ConfigFiles(environ)
     files.read(path)
-    return shared_digest(files.tree)
+    return shared_sections_digest(files.tree)
 
 
 def _finish_digest(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
@@ -159,7 +159,7 @@ def _finish_digest(files: ConfigFiles, sources: list[bytes], secrets: list[str])
 def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedRollout | None:
     if stored is None:
         return None
-    digest = shared_digest(files.tree)
+    digest = shared_sections_digest(files.tree)
     files.apply_rollout(stored)
     differs = digest != files.rollout_digest
     edited_since = differs and stored.replaced_digest not in ("", digest)

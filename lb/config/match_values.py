@@ -104,10 +104,10 @@ class MatchValue(Secret):
         if text[:1] != "=":
             _check_wildcards(text, pattern)
         if self.source != "query":
-            self._check_possible(pattern)
+            self._reject_unmatchable(pattern)
         return text
 
-    def _check_possible(self, pattern: ValuePattern) -> None:
+    def _reject_unmatchable(self, pattern: ValuePattern) -> None:
         """Reject text that is removed from a header or cookie value before it is matched."""
         kind, text = pattern.kind, pattern.text
         edges = text[:1] if kind in (PatternKind.EXACT, PatternKind.PREFIX) else ""

@@ -77,7 +77,7 @@ class PluginEntry(SectionWithInternals):
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_name(cls, value: object) -> object:
+    def _expand_shorthand(cls, value: object) -> object:
         return {"use": value} if isinstance(value, str) else value
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:

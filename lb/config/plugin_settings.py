@@ -34,7 +34,7 @@ from lb.config.value_types import (
     Size,
     Text,
     ValueType,
-    or_variable,
+    allow_env_variable,
 )
 from lb.plugin import Plugin
 from lb.plugin.config_types import ParserTag
@@ -131,27 +131,27 @@ def _validate_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[s
 
 def secret_paths(cls: type[Plugin[Any]]) -> list[str]:
     """Return the dotted paths of secret settings. `*` matches any list index or table key."""
-    return marked_paths(cls, "secret")
+    return annotated_setting_paths(cls, "secret")
 
 
-def marked_paths(cls: type[Plugin[Any]], *kinds: str) -> list[str]:
+def annotated_setting_paths(cls: type[Plugin[Any]], *kinds: str) -> list[str]:
     """Return the paths of settings marked with any of `kinds`, in the format of `secret_paths`."""
     marks = [ParserTag(type_) for type_ in kinds]
-    return [] if cls.Config is None else list(_walk_marked_paths(cls.Config, marks, ""))
+    return [] if cls.Config is None else list(_walk_annotated_paths(cls.Config, marks, ""))
 
 
-def _walk_marked_paths(type_: Any, marks: list[ParserTag], path: str) -> Iterator[str]:
+def _walk_annotated_paths(type_: Any, marks: list[ParserTag], path: str) -> Iterator[str]:
     origin, inner = typing.get_origin(type_), typing.get_args(type_)
     if origin is Annotated and any(mark in inner for mark in marks):
         yield path
     elif isinstance(type_, type) and dataclasses.is_dataclass(type_):
         for name, hint in field_types(type_).items():
-            yield from _walk_marked_paths(hint, marks, f"{path}.{name}" if path else name)
+            yield from _walk_annotated_paths(hint, marks, f"{path}.{name}" if path else name)
     elif origin in (list, dict):
-        yield from _walk_marked_paths(inner[-1], marks, f"{path}.*")
+        yield from _walk_annotated_paths(inner[-1], marks, f"{path}.*")
     else:
         for each in inner:
-            yield from _walk_marked_paths(each, marks, path)
+            yield from _walk_annotated_paths(each, marks, path)
 
 
 @lru_cache(maxsize=256)
@@ -167,7 +167,7 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
         type_ = _map_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
         info: dict[str, Any] = {"description": str(each.metadata.get("about", ""))}
         if keywords := each.metadata.get("schema"):
-            info["json_schema_extra"] = {"allOf": [or_variable(keywords)]}
+            info["json_schema_extra"] = {"allOf": [allow_env_variable(keywords)]}
         if each.default_factory is not dataclasses.MISSING:
             fields[each.name] = (type_, Field(default_factory=each.default_factory, **info))
         elif each.default is not dataclasses.MISSING:

@@ -28,7 +28,12 @@ from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
 from lb.config.plugin_refs import PluginEntry, iter_plugin_entries, paths_overlap, strings_at
-from lb.config.plugin_settings import build_settings_section, check_settings, marked_paths, secret_paths
+from lb.config.plugin_settings import (
+    annotated_setting_paths,
+    build_settings_section,
+    check_settings,
+    secret_paths,
+)
 from lb.config.schema import Config
 from lb.config.secrets import redact_text
 from lb.config.toml_positions import Path as Place
@@ -124,7 +129,7 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
     for index, name in enumerate(directories):
         at: Place = ("plugins", "dirs", index)
         try:
-            _check_directory(name)
+            _check_directory_ownership(name)
             _scan_directory(Path(name), known, bundled=False)
         except PluginError as error:
             known.findings.append(Finding(at, error.message, error.hint))
@@ -139,7 +144,7 @@ def validate_plugins(config: Config, substituted: Collection[Place] | None = Non
     For a rollout, `substituted` holds the key paths of the values that contained variables.
     """
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
-    others = _balancers_and_checks(config)
+    others = _used_balancers_and_checks(config)
     if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
         return PluginsResult(config)
     known = discover_plugins(config.plugins.dirs, config.plugins.enable)
@@ -213,7 +218,7 @@ def _find_rollout_leaks(
     cls: type[Plugin[Any]], key_path: Place, use: PluginEntry, substituted: Collection[Place]
 ) -> Iterator[Finding]:
     """Find settings through which a rollout would expose variables or private files."""
-    served = [each.split(".") for each in marked_paths(cls, *PUBLIC_SETTING_TYPES)]
+    served = [each.split(".") for each in annotated_setting_paths(cls, *PUBLIC_SETTING_TYPES)]
     for path in substituted:
         # A single entry written in place of a list has no index.
         at = key_path if path[: len(key_path)] == key_path else key_path[:-1]
@@ -230,7 +235,7 @@ def _find_rollout_leaks(
 
 def _served_files(cls: type[Plugin[Any]], use: PluginEntry) -> Iterator[tuple[list[str], str]]:
     """Yield the key path and the file name of each `PublicFile` setting."""
-    for each in marked_paths(cls, "served_file"):
+    for each in annotated_setting_paths(cls, "served_file"):
         for name in strings_at(use.settings, each.split(".")):
             yield each.split("."), name
 
@@ -285,7 +290,7 @@ def _unknown_name_finding(key_path: Place, name: str, names: list[str], noun: st
     return Finding(key_path, f"unknown {noun} {quote_value(name)}", hint)
 
 
-def _balancers_and_checks(config: Config) -> list[tuple[Place, str, str]]:
+def _used_balancers_and_checks(config: Config) -> list[tuple[Place, str, str]]:
     """Return (key path, kind, name) of each plugin balancer and health check in use."""
     found: list[tuple[Place, str, str]] = []
     for name, upstream in config.upstream.items():
@@ -465,7 +470,7 @@ def _parse_name_assignment(statement: ast.stmt) -> tuple[str, int]:
     return "", 0
 
 
-def _check_directory(name: str) -> None:
+def _check_directory_ownership(name: str) -> None:
     try:
         status = os.stat(name)
     except OSError as error:

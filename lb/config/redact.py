@@ -52,7 +52,7 @@ def quotable_value(path: Path, literal: str) -> str | None:
     """
     if literal.startswith(("[", "{", '"""', "'''")):
         return None  # The items of a list or table are considered separately.
-    if path[:1] != ("include",) and not _is_harmless(Config, path, literal):
+    if path[:1] != ("include",) and not _is_non_secret_path(Config, path, literal):
         return None
     redacted = redact_password(literal, lambda password: "*" * len(password))
     # These may be credentials in a form that `redact_password` does not recognise.
@@ -61,23 +61,23 @@ def quotable_value(path: Path, literal: str) -> str | None:
     return None if has_escapes or has_userinfo or _URL_USER.search(redacted) else redacted
 
 
-def _is_harmless(annotation: Any, path: Path, literal: str) -> bool:
+def _is_non_secret_path(annotation: Any, path: Path, literal: str) -> bool:
     """Whether `path` leads from a type of the schema to a known key that holds no secret."""
     origin, inner = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return not _has_secret(inner) and _is_harmless(inner[0], path, literal)
+        return not _has_secret(inner) and _is_non_secret_path(inner[0], path, literal)
     if origin in (Union, UnionType):
-        return any(_is_harmless(each, path, literal) for each in inner if each is not type(None))
+        return any(_is_non_secret_path(each, path, literal) for each in inner if each is not type(None))
     if origin is list:  # A single value may be written in place of a list.
-        return _is_harmless(inner[0], path[1:] if path and type(path[0]) is int else path, literal)
+        return _is_non_secret_path(inner[0], path[1:] if path and type(path[0]) is int else path, literal)
     if origin is dict:
-        return bool(path) and _is_harmless(inner[1], path[1:], literal)
+        return bool(path) and _is_non_secret_path(inner[1], path[1:], literal)
     if isinstance(annotation, type) and issubclass(annotation, Section):
-        return _is_harmless_key(annotation, path, literal)
+        return _is_non_secret_key(annotation, path, literal)
     return not path
 
 
-def _is_harmless_key(section: type[Section], path: Path, literal: str) -> bool:
+def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool:
     if not path:
         return section in (Backend, PluginEntry)  # Their short forms are an address and a plugin name.
     key = str(path[0])
@@ -88,7 +88,7 @@ def _is_harmless_key(section: type[Section], path: Path, literal: str) -> bool:
     # A secret is sometimes pasted in place of the name of its file.
     if key.endswith("_file") or _has_secret(field.metadata):
         return False
-    return _is_harmless(field.annotation, path[1:], literal)
+    return _is_non_secret_path(field.annotation, path[1:], literal)
 
 
 def _has_secret(metadata: Iterable[object]) -> bool:
@@ -97,10 +97,10 @@ def _has_secret(metadata: Iterable[object]) -> bool:
 
 def mask_values(text: str) -> str:
     """Mask every value of a TOML text with stars, preserving lengths. It need not be valid."""
-    return _Masker(text).mask_all()
+    return _TomlMasker(text).mask_all()
 
 
-class _Masker:
+class _TomlMasker:
     """A lenient TOML tokeniser. At a syntax error it masks the rest of the line."""
 
     def __init__(self, text: str) -> None:

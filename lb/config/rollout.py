@@ -33,7 +33,9 @@ _BEGINS_WITH_TABLE = re.compile(r"(?:[ \t\n]|#[^\n]*)*(?:\[|\Z)")
 
 @dataclass(frozen=True, slots=True)
 class StoredRollout:
-    """A rollout's text. `replaced_digest` is the `shared_digest` of the local config that it replaced."""
+    """
+    A rollout's text. `replaced_digest` is the `shared_sections_digest` of the local config that it replaced.
+    """
 
     id: int
     name: str
@@ -63,7 +65,7 @@ class AppliedRollout:
     """
     The rollout that a config was loaded with, and how the local config file relates to it.
 
-    `instead_of` is the current `shared_digest` of the local file. `differs` means that its shared
+    `instead_of` is the current `shared_sections_digest` of the local file. `differs` means that its shared
     sections differ from the rollout. `strays` means that they differ and were also edited after the
     rollout.
     """
@@ -88,7 +90,7 @@ def read_rollout_file(path: Path) -> StoredRollout | None:
         return None
 
 
-def shared_digest(tree: Mapping[str, Any]) -> str:
+def shared_sections_digest(tree: Mapping[str, Any]) -> str:
     """Return a digest of the shared sections, which are all except those in `LOCAL_SECTIONS`."""
     shared = {key: value for key, value in tree.items() if key not in LOCAL_SECTIONS}
     text = json.dumps(shared, sort_keys=True, default=str)

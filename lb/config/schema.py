@@ -54,7 +54,7 @@ from lb.config.section import (
     Section,
     String,
     internal_field,
-    restart_setting,
+    restart_only_setting,
     setting,
 )
 from lb.config.upstreams import (
@@ -129,12 +129,12 @@ class Node(SectionWithInternals):
 
     noun = "[node]"
 
-    name: NameStr = restart_setting(
+    name: NameStr = restart_only_setting(
         default_node_name,
         "Name of this instance. It must be unique within the cluster. Defaults to the host name.",
         "a",
     )
-    data_dir: String = restart_setting(
+    data_dir: String = restart_only_setting(
         "lb-data",
         "Directory for persistent state, such as the registry (the replicated record of backends)."
         " Defaults to $STATE_DIRECTORY if that is set. A relative path is relative to the config"
@@ -146,7 +146,7 @@ class Node(SectionWithInternals):
         'DNS servers to query, as "IP" or "IP:PORT". If empty, the system\'s DNS servers are used.',
         ["127.0.0.1:5353"],
     )
-    workers: Annotated[int | Literal["auto"], WorkerCount(WORKERS_MAX)] = restart_setting(
+    workers: Annotated[int | Literal["auto"], WorkerCount(WORKERS_MAX)] = restart_only_setting(
         "auto",
         'Number of worker processes. "auto" starts one per CPU core, or fewer if a container or'
         " systemd unit has a CPU limit.",
@@ -182,15 +182,15 @@ class Log(Section):
 
     noun = "[log]"
 
-    level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart_setting(
+    level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart_only_setting(
         "info", "Minimum severity of the messages to log."
     )
-    output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_setting(
+    output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_only_setting(
         "stderr",
         'Destination of the log: "stderr", "stdout" or a file. A relative path is relative to the'
         " config file.",
     )
-    format: Annotated[str, Choice(("text", "json"))] = restart_setting(
+    format: Annotated[str, Choice(("text", "json"))] = restart_only_setting(
         "text", 'Log format: "text" for human-readable lines, or "json" for one JSON object per line.'
     )
 
@@ -274,7 +274,7 @@ class RouteCache(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_true(cls, value: object) -> object:
+    def _true_to_defaults(cls, value: object) -> object:
         return {} if value is True else value
 
     @model_validator(mode="after")
@@ -512,7 +512,7 @@ class Config(Section):
     admin: Admin = setting(Admin(), "The admin API, which serves the CLI, the dashboard and the metrics.")
     log: Log = setting(Log(), "The daemon log, which records events and errors.")
     access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
-    cluster: Cluster | None = restart_setting(
+    cluster: Cluster | None = restart_only_setting(
         None,
         "Clustering: replicate the backends and their state between instances. Without this"
         " section, the instance runs standalone.",

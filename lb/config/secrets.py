@@ -111,7 +111,7 @@ class Secret(ValueType):
         """Return the real value, in the form that `parse` accepts."""
         return reveal(value)
 
-    def parse_one(self, value: object) -> SecretText:
+    def parse_single_secret(self, value: object) -> SecretText:
         """Validate a single secret and strip surrounding whitespace."""
         text = reveal(self.require_str(value)).strip()
         if text == REDACTED:
@@ -134,7 +134,7 @@ class SharedSecrets(Secret):
     def parse(self, value: object) -> tuple[str, ...]:
         """Parse a multi-line string or a list of strings."""
         lines = value if isinstance(value, list | tuple) else self.require_str(value).splitlines()
-        found = tuple(text for each in lines if (text := self.parse_one(each)))
+        found = tuple(text for each in lines if (text := self.parse_single_secret(each)))
         if not found and value not in ([], (), ""):
             raise value_error("the secret is empty")
         if len(found) > SECRETS_MAX:
@@ -161,7 +161,7 @@ class PlainSecret(Secret):
 
     def parse(self, value: object) -> str:
         """Parse the secret. An empty string means that none is set."""
-        return self.parse_one(value)
+        return self.parse_single_secret(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class BearerToken(Secret):
 
     def parse(self, value: object) -> str:
         """Parse a token or its `sha256:` digest, and return the digest."""
-        text = self.parse_one(value)
+        text = self.parse_single_secret(value)
         if not text:
             return text
         if text.startswith("sha256:"):

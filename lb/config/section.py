@@ -54,7 +54,7 @@ def setting(default: Any, text: str, *examples: Any, **kwargs: Any) -> Any:
     return Field(**{keyword: default}, description=text, examples=list(examples) or None, **kwargs)
 
 
-def restart_setting(default: Any, text: str, *examples: Any) -> Any:
+def restart_only_setting(default: Any, text: str, *examples: Any) -> Any:
     """Declare a key whose change takes effect only after a restart or `lb upgrade`."""
     return setting(default, text, *examples, json_schema_extra={"restart": True})
 
@@ -83,6 +83,6 @@ def _is_internal(field: FieldInfo) -> bool:
 
 
 def needs_restart(field: FieldInfo | None) -> bool:
-    """Whether a key was declared by `restart_setting`."""
+    """Whether a key was declared by `restart_only_setting`."""
     extra = field.json_schema_extra if field else None
     return isinstance(extra, dict) and bool(extra.get("restart"))

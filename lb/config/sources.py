@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from lb.config import environment
 from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
 from lb.config.redact import mask_values, quotable_value
-from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, shared_digest
+from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, shared_sections_digest
 from lb.config.secrets import redact_text
 from lb.config.toml_positions import (
     PATH_PARTS_MAX,
@@ -144,7 +144,7 @@ class ConfigFiles:
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.unresolved: set[Path] = set()  # Values with a variable that could not be replaced.
-        self.rollout_digest = ""  # the rollout's `rollout.shared_digest`
+        self.rollout_digest = ""  # the rollout's `rollout.shared_sections_digest`
         self.rollout_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
         self._environ = environ
         self._candidate = draft
@@ -177,7 +177,7 @@ class ConfigFiles:
         self.add_to_digest(rollout.text.encode())
         source = SourceFile(rollout.name, rollout.text)
         self._sources.append(source)
-        self._file_rank(rollout.name)
+        self._file_read_order(rollout.name)
         if not _parse_source(source, self.problems):
             return
         self.rollout_variables = self._expand_variables(source)
@@ -185,7 +185,7 @@ class ConfigFiles:
             position = source.positions.keys.get(("include",))
             message = "a rollout must be a single file and cannot use include"
             self.problems.append(source.make_problem(position, message, "copy the included files into it"))
-        self.rollout_digest = shared_digest(source.tree)
+        self.rollout_digest = shared_sections_digest(source.tree)
         self._merge_source(source)
 
     def add_to_digest(self, content: bytes) -> None:
@@ -210,11 +210,11 @@ class ConfigFiles:
         """Return a sort key that puts a value, or its key, in reading order."""
         source, position = self._find_position(path, at_key)
         line, column, _ = position or (0, 0, 0)
-        return self._file_rank(source.name), line, column
+        return self._file_read_order(source.name), line, column
 
     def problem_sort_key(self, problem: Problem) -> SortKey:
         """Return a sort key that puts an error in reading order."""
-        return self._file_rank(problem.file), problem.line, problem.column
+        return self._file_read_order(problem.file), problem.line, problem.column
 
     def format_location(self, path: Path) -> str:
         """Return a key's `file:line`, for reference from an error elsewhere."""
@@ -234,7 +234,7 @@ class ConfigFiles:
                 return source, position
         return source, None
 
-    def _file_rank(self, name: str) -> int:
+    def _file_read_order(self, name: str) -> int:
         return self._ranks.setdefault(name, len(self._ranks))
 
     def _source_of(self, path: Path) -> SourceFile:
@@ -259,7 +259,7 @@ class ConfigFiles:
         if source is None:
             return
         self._sources.append(source)
-        self._file_rank(name)
+        self._file_read_order(name)
         if not _parse_source(source, self.problems):
             return
         self._expand_variables(source)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.config.permission_hints import permission_hint
 from lb.config.section import setting
-from lb.config.value_types import PublicText, Text, ValueType, quote_value, suggest, value_error
+from lb.config.value_types import PublicText, Text, ValueType, quote_value, suggestion_hint, value_error
 from lb.http.static_paths import is_bundler_output, is_hidden, resolve_file_name
 from lb.support.safe_open import OUTPUTS, describe_read_error
 
@@ -126,7 +126,9 @@ class ContentType(HeaderValue):
         text = HeaderValue.parse(self, value)
         kind, slash, rest = text.partition("/")
         if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
-            raise value_error(f"{quote_value(text)} is not a MIME type", suggest("application/octet-stream"))
+            raise value_error(
+                f"{quote_value(text)} is not a MIME type", suggestion_hint("application/octet-stream")
+            )
         return text
 
 
@@ -156,7 +158,7 @@ def validate_static_files(route: Route) -> None:
         name = resolve_file_name(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
             message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
-            raise value_error(message, suggest("/index.html"), at=("fallback",))
+            raise value_error(message, suggestion_hint("/index.html"), at=("fallback",))
 
 
 def _validate_internal_route(route: Route) -> None:

@@ -59,7 +59,7 @@ class Backend(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_address(cls, value: object) -> object:
+    def _expand_shorthand(cls, value: object) -> object:
         return {"address": value} if isinstance(value, str | int | float) else value
 
 
@@ -222,7 +222,7 @@ class Drain(Section):
     )
 
     @model_validator(mode="after")
-    def _check_order(self) -> Drain:
+    def _check_force_after_soft(self) -> Drain:
         if self.force < self.soft:
             raise value_error(
                 "drain.force must not be shorter than drain.soft",

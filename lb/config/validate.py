@@ -26,7 +26,7 @@ from lb.config.section import config_keys, find_section_type
 from lb.config.sources import ConfigFiles, SortKey
 from lb.config.toml_positions import Path
 from lb.config.value_types import FileName, ValueType, did_you_mean, quote_value
-from lb.renames import new_config_key, rename_message
+from lb.renames import rename_message, renamed_config_key
 
 FINDINGS_MAX = 1000  # Further errors are only counted.
 SALVAGE_ROUNDS_MAX = 4
@@ -199,7 +199,7 @@ def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Ite
         if finding.path[:1] != ("upstream_defaults",) or finding.message in default_errors:
             yield finding
         else:
-            own, shared = _resolve_location(tree, location)[0], ".".join(map(str, finding.path))
+            own, shared = _resolve_error_location(tree, location)[0], ".".join(map(str, finding.path))
             yield replace(
                 finding, path=own, hint=f"{finding.hint}; {shared} also applies to this upstream", at_key=True
             )
@@ -231,7 +231,7 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> Finding:
 
 def _unknown_key_finding(path: Path, section: type[Section], value: object) -> Finding:
     key = str(path[-1])
-    if new := new_config_key(path):
+    if new := renamed_config_key(path):
         return Finding(path, rename_message(key, new), f"write {new}", at_key=True)
     if key in section.planned_keys:
         return Finding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
@@ -263,7 +263,7 @@ def _table_hint(path: Path, section: type[Section]) -> str:
     return f"write {path[-1]} = {TABLE_EXAMPLES.get(section.noun, '{ ... }')}"
 
 
-def _resolve_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
+def _resolve_error_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
     """
     Follow a pydantic error location through the tree, and return the path and value reached.
 
@@ -285,9 +285,9 @@ def _resolve_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, A
 
 def _resolve_source_location(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
     """Resolve a location to where it was written, which may be `upstream_defaults`."""
-    own = _resolve_location(tree, location)
+    own = _resolve_error_location(tree, location)
     if location[:1] == ("upstream",) and "upstream_defaults" in tree:
-        shared = _resolve_location(tree, ("upstream_defaults", *location[2:]))
+        shared = _resolve_error_location(tree, ("upstream_defaults", *location[2:]))
         if len(shared[0]) >= len(own[0]) > 1:  # That path has no name, so equal length is deeper.
             return shared
     return own

@@ -28,7 +28,7 @@ from lb.support.duration import UNIT_SECONDS, parse_duration
 from lb.telemetry.access_log_format import check_format
 
 REDACTED: Final = "***"
-CORRECTIONS_MAX = 4  # successive corrections that `ValueType._verify_hint` tries
+CORRECTIONS_MAX = 4  # successive corrections that `ValueType._ensure_valid_hint` tries
 QUOTED_CHARS_MAX = 60  # characters of an invalid value that an error quotes
 NAME_MAX = 63
 POSITIVE_DURATION_MIN = 0.001  # The resolution of the event loop's timers, in seconds.
@@ -92,7 +92,7 @@ def redact_password(text: str, mask: Callable[[str], str] | None = None) -> str:
     return _PASSWORD.sub(redact, _URL_PASSWORD.sub(redact_url, text))
 
 
-def suggest(text: str) -> str:
+def suggestion_hint(text: str) -> str:
     """Return a hint that suggests `text` as a TOML string."""
     return f"write {json.dumps(text, ensure_ascii=False)}"
 
@@ -122,12 +122,12 @@ def did_you_mean(word: str, known: list[str]) -> str:
     return f'did you mean "{close[0]}"?' if close else ""
 
 
-def keywords_or(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
+def keywords_or_schema(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
     """Return the JSON Schema of a value that is a keyword, which editors offer, or matches `other`."""
     return {"anyOf": [{"enum": list(keywords)}, other]}
 
 
-def or_variable(schema: dict[str, Any]) -> dict[str, Any]:
+def allow_env_variable(schema: dict[str, Any]) -> dict[str, Any]:
     """Return a JSON Schema that accepts what `schema` does, and any string with a `${VAR}`."""
     return {"anyOf": [*(schema["anyOf"] if schema.keys() == {"anyOf"} else [schema]), VARIABLE_SCHEMA]}
 
@@ -183,7 +183,7 @@ class ValueType:
         self, core: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
         base = self.schema()
-        return base if base == ValueType.schema(self) else or_variable(base)
+        return base if base == ValueType.schema(self) else allow_env_variable(base)
 
     def validate(self, value: object) -> Any:
         """Call `parse`, and ensure that any correction its error suggests is itself valid."""
@@ -191,10 +191,10 @@ class ValueType:
             return self.parse(value)
         except PydanticCustomError as error:
             context = error.context or {}
-            hint = self._verify_hint(context.get("hint", ""))
+            hint = self._ensure_valid_hint(context.get("hint", ""))
             raise value_error(context["message"], hint, context.get("at", ())) from None
 
-    def _verify_hint(self, hint: str) -> str:
+    def _ensure_valid_hint(self, hint: str) -> str:
         """Return `hint` if its suggestion parses, or else follow the hint of that failure."""
         for _ in range(CORRECTIONS_MAX):
             suggestion = _SUGGESTION.match(hint)
@@ -283,7 +283,7 @@ class LogOutput(FileName):
 
     def schema(self) -> dict[str, Any]:
         others = sorted(_OUTPUT_KEYWORDS.difference(self.options))
-        return keywords_or(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
+        return keywords_or_schema(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +302,7 @@ class LogFormat(ValueType):
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or(("json", "combined"), {"type": "string", "pattern": r"\{"})
+        return keywords_or_schema(("json", "combined"), {"type": "string", "pattern": r"\{"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,7 +437,7 @@ def _suggest_duration(text: str) -> str:
         return 'for example "2s"'
     if len(parts) > 1 and not all(unit for _, unit in parts):  # The 30 in "1h30" is not seconds.
         return 'for example "1h30m"'
-    return suggest("".join(number + unit for (number, _), unit in zip(parts, units, strict=True)))
+    return suggestion_hint("".join(number + unit for (number, _), unit in zip(parts, units, strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -462,7 +462,7 @@ class Size(ValueType):
         if not self.minimum <= exact <= self.maximum:
             raise value_error(
                 f"{quote_value(text)} is out of range",
-                (f"it must be between {self.serialize(self.minimum)} and {self.serialize(self.maximum)}"),
+                f"it must be between {self.serialize(self.minimum)} and {self.serialize(self.maximum)}",
             )
         return int(exact)
 

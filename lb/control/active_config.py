@@ -56,11 +56,11 @@ class ActiveConfig:
         """Return the next generation, reusing the serialised config if it is the same object."""
         after = ActiveConfig(loaded, self.generation + 1, self.path, since, undone)
         if loaded.config is self.loaded.config:
-            vars(after).update(plain_config=self.plain_config, hash=self.hash)
+            vars(after).update(plain_config=self.config_json, hash=self.hash)
         return after
 
     @cached_property
-    def plain_config(self) -> orjson.Fragment:
+    def config_json(self) -> orjson.Fragment:
         """The config serialised as JSON."""
         return orjson.Fragment(orjson.dumps(config_to_dict(self.loaded.config)))
 
@@ -68,7 +68,7 @@ class ActiveConfig:
     def part(self) -> bytes:
         """This object as a config snapshot part. Cached, since many config snapshots include it."""
         data = {
-            "loaded": loaded_to_dict(self.loaded, self.plain_config),
+            "loaded": loaded_to_dict(self.loaded, self.config_json),
             "generation": self.generation,
             "source": self.path,
             "since": self.since,
@@ -85,7 +85,7 @@ class ActiveConfig:
         """Precompute `part` and `hash`, which is slow with thousands of upstreams."""
         _ = self.part, self.hash
 
-    def with_workers(self, count: int) -> ActiveConfig:
+    def with_worker_count(self, count: int) -> ActiveConfig:
         """Return this config with the actual worker count, which an upgrade may change."""
         node = self.loaded.config.node
         if count in (0, node.worker_count()):

@@ -75,7 +75,9 @@ def log_applied(entries: Sequence[AppliedEntry]) -> None:
     batches = [each for each in by_author.values() if len(each) > BATCH_THRESHOLD]  # Possibly thousands.
     batched = {id(each) for batch in batches for each in batch}
     lines = [(format_audit_line(each), audit_fields(each)) for each in fresh if id(each) not in batched]
-    lines += [(_format_batch_line(each), audit_fields(each[-1]) | {"upstream": ""}) for each in batches]
+    lines += [
+        (_format_new_upstreams_line(each), audit_fields(each[-1]) | {"upstream": ""}) for each in batches
+    ]
     if lines:
         log.info(MultiLineMessage(lines))
 
@@ -86,7 +88,7 @@ def is_new_file_upstream(applied: AppliedEntry) -> bool:
     return isinstance(applied.command, ApplyFile) and reply is not None and reply.outcome is Outcome.CREATED
 
 
-def _format_batch_line(entries: Sequence[AppliedEntry]) -> str:
+def _format_new_upstreams_line(entries: Sequence[AppliedEntry]) -> str:
     names = ", ".join(each.command.upstream for each in entries if each.command is not None)
     first, last = entries[0], entries[-1]
     return _format_line(

@@ -152,11 +152,11 @@ class LastAppliedStore:
 
 
 @dataclass(frozen=True, slots=True)
-class FileMembership(DeclaredBackends):
+class FileUpstreams(DeclaredBackends):
     """The upstreams and backends that a config file declares."""
 
     @classmethod
-    def from_config(cls, config: Config) -> FileMembership:
+    def from_config(cls, config: Config) -> FileUpstreams:
         """Extract them from a validated config."""
         return cls(
             upstreams={
@@ -173,9 +173,7 @@ class FileMembership(DeclaredBackends):
         )
 
 
-def runtime_change_warnings(
-    before: Container[str], file: FileMembership, registry: Registry
-) -> Iterator[str]:
+def runtime_change_warnings(before: Container[str], file: FileUpstreams, registry: Registry) -> Iterator[str]:
     """
     Yield a warning for each upstream that is new in the file but has runtime changes.
 
@@ -204,7 +202,7 @@ def runtime_change_warnings(
 
 def plan_proposals(
     memory: LastAppliedStore,
-    declared: FileMembership,
+    declared: FileUpstreams,
     registry: Registry,
     *,
     by: Actor,
@@ -232,7 +230,7 @@ def plan_proposals(
     return plans
 
 
-def plan_sync(declared: FileMembership, *, by: Actor, at: float) -> list[SyncFile]:
+def plan_sync(declared: FileUpstreams, *, by: Actor, at: float) -> list[SyncFile]:
     """Return the commands for `lb config sync`, which resets the file view to this file."""
     return [
         SyncFile(
@@ -297,7 +295,7 @@ class FileSyncResult:
             for key in reply.stale
         ]
 
-    def differs(self) -> list[api.BackendRef]:
+    def differing_backends(self) -> list[api.BackendRef]:
         """Return the backends in which a first-time file differs from the registry's file view."""
         return [
             {"upstream": name, "backend": key}

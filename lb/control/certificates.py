@@ -66,7 +66,7 @@ class _CertEntry:
     log_throttle: LogThrottle = field(default_factory=lambda: LogThrottle(WARN_INTERVAL_S))
 
 
-class OutOfDateError(BadCertificateError):
+class CertValidityError(BadCertificateError):
     """
     The certificate on disk is expired or not yet valid, while the loaded one is valid.
 
@@ -116,7 +116,7 @@ class CertificateStore:
             elif pem is not None:
                 self._entries[tuple(files)] = _CertEntry(CaBundle(data["digest"], pem))
 
-    async def prepare(self, config: Config, *, lenient: bool = False) -> None:
+    async def preload(self, config: Config, *, lenient: bool = False) -> None:
         """
         Read every certificate that `config` references, before the config is activated.
 
@@ -133,7 +133,7 @@ class CertificateStore:
             entry, stamp = self._entries.get(key) or _CertEntry(None), file_stamps(key)
             try:
                 self._prepared[key] = await asyncio.to_thread(self._load_entry, key, entry)
-            except OutOfDateError:
+            except CertValidityError:
                 self._prepared[key] = entry  # The next `poll_files` detects and reports this.
             except BadCertificateError as error:
                 if key in ordered:
@@ -145,7 +145,7 @@ class CertificateStore:
                 log.error("%s: %s", error.message, _describe_fallback(entry))
 
     def activate(self, config: Config) -> None:
-        """Switch to `config`, which must have been passed to `prepare` or be the previous one."""
+        """Switch to `config`, which must have been passed to `preload` or be the previous one."""
         wanted = _referenced_files(config)
         self._users, self.account = wanted, acme_account_for(config)
         known = {**self._previous, **self._entries, **self._prepared}
@@ -170,7 +170,7 @@ class CertificateStore:
             if stamp == entry.stamp and entry.bad_since is None and now < entry.retry_at:
                 continue
             changed |= await self._reload_entry(key, entry, stamp)
-        if changed or self.current.out_of_date != self._out_of_date_keys():
+        if changed or self.current.out_of_date != self._keys_outside_validity():
             self._rebuild_current()
             self._on_change()
 
@@ -203,7 +203,7 @@ class CertificateStore:
             entry.bad_since, entry.stamp = None, stamp
             # The read may have failed because of a temporary disk error, so retry later.
             again_at = self._wall_clock() + RETRY_S
-            entry.retry_at = error.until if isinstance(error, OutOfDateError) else again_at
+            entry.retry_at = error.until if isinstance(error, CertValidityError) else again_at
             if entry.error != error.message:
                 log.error("%s: %s", error.message, _describe_fallback(entry))
             entry.error = error.message
@@ -213,14 +213,14 @@ class CertificateStore:
         if len(key) == 1:
             return _CertEntry(read_ca_bundle(key[0]), stamp)
         found, now = read_cert_and_key(*key), self._wall_clock()
-        if isinstance(before.value, CertKeyPair) and _is_valid(before.value, now):
+        if isinstance(before.value, CertKeyPair) and _is_in_validity_period(before.value, now):
             if found.not_after <= now:
-                raise OutOfDateError(
+                raise CertValidityError(
                     f"{key[0]} expired at {format_utc_minute(found.not_after)}", "renew the certificate"
                 )
             if found.not_before > now:
                 message = f"{key[0]} is not valid before {format_utc_minute(found.not_before)}"
-                raise OutOfDateError(
+                raise CertValidityError(
                     message, "it will be loaded automatically at that time", found.not_before
                 )
         return _CertEntry(found, stamp)
@@ -260,15 +260,19 @@ class CertificateStore:
             else:
                 bundles[key[0]] = value.digest
         self.current = Certificates(
-            pairs, bundles, parts, self.account.thumbprint if self.account else "", self._out_of_date_keys()
+            pairs,
+            bundles,
+            parts,
+            self.account.thumbprint if self.account else "",
+            self._keys_outside_validity(),
         )
 
-    def _out_of_date_keys(self) -> frozenset[Key]:
+    def _keys_outside_validity(self) -> frozenset[Key]:
         now = self._wall_clock()
         return frozenset(
             key
             for key, entry in self._entries.items()
-            if isinstance(entry.value, CertKeyPair) and not _is_valid(entry.value, now)
+            if isinstance(entry.value, CertKeyPair) and not _is_in_validity_period(entry.value, now)
         )
 
     def _is_controller_only(self, key: Key) -> bool:
@@ -320,7 +324,7 @@ class CertificateStore:
             for error in [entry.error or self.failed.get(key)]
         ]
 
-    def probe_context(self, config: Config, upstream: str) -> ssl.SSLContext:
+    def probe_tls_context(self, config: Config, upstream: str) -> ssl.SSLContext:
         """Return the TLS context for an upstream's health checks, with the workers' settings."""
         policy = config.upstream[upstream]
         tls = policy.tls
@@ -338,7 +342,7 @@ class CertificateStore:
                 context.set_alpn_protocols([HTTP2])
         return context
 
-    def admin_context(self, config: Config) -> ssl.SSLContext | None:
+    def admin_tls_context(self, config: Config) -> ssl.SSLContext | None:
         """Return the TLS context of the admin API, or None if it does not use TLS."""
         tls = config.admin.tls
         if tls is None:
@@ -391,5 +395,5 @@ def _describe_fallback(entry: _CertEntry) -> str:
     return f"the previous version stays in use{until}"
 
 
-def _is_valid(pair: CertKeyPair, now: float) -> bool:
+def _is_in_validity_period(pair: CertKeyPair, now: float) -> bool:
     return pair.not_before <= now < pair.not_after

@@ -102,7 +102,7 @@ class ChangeHistory:
         new_upstreams: list[str] = []
         for each in entries:
             before, self._registry = self._registry, each.registry
-            if each.replayed or is_too_frequent(each.command):
+            if each.replayed or is_too_frequent_to_record(each.command):
                 continue
             if is_new_file_upstream(each) and len(entries) > BATCH_THRESHOLD:
                 new_upstreams.append(each.command.upstream if each.command else "")
@@ -110,7 +110,7 @@ class ChangeHistory:
             by, at = each.author_and_time
             kind = each.command.kind if each.command else f"member-{each.member_change}"
             undo = undo_request(each, before)
-            touched = [] if undo else touched_paths(each)
+            touched = [] if undo else changed_api_paths(each)
             text = describe_entry(each)
             self.record(kind, text, by, undo=undo, touched=touched, at=at, revision=each.revision)
         if new_upstreams:
@@ -261,7 +261,7 @@ def diff_states(before: PolledState, now: PolledState) -> Iterator[tuple[str, st
                 yield "forced", f"{upstream}: {key} is {to} on this instance only"
 
 
-def is_too_frequent(command: Command | None) -> bool:
+def is_too_frequent_to_record(command: Command | None) -> bool:
     """Return whether a command is too frequent to record, such as a tag purge for each sale."""
     return isinstance(command, UNRECORDED) or (isinstance(command, PurgeCache) and bool(command.tags))
 
@@ -270,7 +270,7 @@ def _split_path(route: str) -> str:
     return f"/v1/splits/{quote(route, safe='')}"
 
 
-def _percentages(registry: Registry, route: str) -> JsonDict | None:
+def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
     """Return a route's runtime split in the admin API's form, or None if it has none."""
     split = registry.splits.get(route)
     return None if split is None else {name: f"{100 * share:g}%" for name, share in split.shares}
@@ -280,17 +280,17 @@ def undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
     if isinstance(command, SetSplit):
-        shares = _percentages(before, command.route)
+        shares = _split_percentages(before, command.route)
         return "PUT" if shares else "DELETE", _split_path(command.route), shares and {"shares": shares}
     if isinstance(command, SetSplits):
-        splits = {route: _percentages(before, route) for route, _ in command.splits}
+        splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}
     if isinstance(command, BlockClient) and command.lasts:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
     return None if command is None else _backend_undo_request(command, applied.reply, before)
 
 
-def touched_paths(applied: AppliedEntry) -> list[str]:
+def changed_api_paths(applied: AppliedEntry) -> list[str]:
     """Return the API paths that an entry changed: one backend, or the upstreams of several."""
     command, changes = applied.command, applied.reply.changes if applied.reply else ()
     name = command.upstream if command is not None else ""

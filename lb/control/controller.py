@@ -63,7 +63,7 @@ from lb.ipc import channel
 from lb.ipc.channel import Message
 from lb.ipc.child import SupervisorLink
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.endpoints import KUBERNETES, DeniedEndpoints, Resolved, denied_endpoints
+from lb.ipc.endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
@@ -112,7 +112,7 @@ class Controller:
         self._loop = asyncio.get_running_loop()
         self._finished: asyncio.Future[bool] = self._loop.create_future()
         self._welcome: asyncio.Future[tuple[Message, list[int]]] = self._loop.create_future()
-        self._channel = SupervisorLink(fd, self._on_message, self._finish, self._pop_readiness_probed)
+        self._channel = SupervisorLink(fd, self._on_message, self._request_exit, self._pop_readiness_probed)
         self._supervisor = SupervisorClient(self._channel, lambda: (self.config, self._cluster.registry))
         working = self._loop.create_task(self._run())
         try:
@@ -153,7 +153,7 @@ class Controller:
             log.warning("controller restarted: the previous controller %s", welcome["ended"])
         saved = read_saved_snapshot(fds)
         active = await self._initial_config(saved)
-        self._active = active.with_workers(welcome["slots"])
+        self._active = active.with_worker_count(welcome["slots"])
         await asyncio.to_thread(self._active.precompute)
         config = self._active.loaded.config
         # A controller that is taking over in an upgrade may fail, since the old version keeps
@@ -161,7 +161,7 @@ class Controller:
         serving = saved is not None and not welcome["taking"]
         await self._open_data_dir(config, welcome["disk_failed"], serving=serving)
         self._certificates = CertificateStore(wall_time, self._on_backends_change)
-        self._targets = ProbeTargets(self._certificates.probe_context)
+        self._targets = ProbeTargets(self._certificates.probe_tls_context)
         self._acme = renewal.AcmeManager(
             self._cluster,
             self._certificates,
@@ -172,7 +172,7 @@ class Controller:
         if saved is not None:
             self._certificates.restore(saved.parts)
             self._acme.restore(saved.parts.get(renewal.PART, b"{}"))
-        await self._certificates.prepare(config, lenient=True)
+        await self._certificates.preload(config, lenient=True)
         self._build_components(config, saved)
         await self._resolver.wait_first_lookups(FIRST_LOOKUPS_S)
         if self._cluster.has_leader:
@@ -183,7 +183,7 @@ class Controller:
         await self._supervisor.bind_listeners(addresses)
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.listen] if config.cluster else []
-        socks = await self._supervisor.bind_own([*own, *listen])
+        socks = await self._supervisor.bind_controller_addresses([*own, *listen])
         held = {address for address, own in welcome["held"].items() if not own}
         self._supervisor.unbind(held - set(addresses))
         self._publisher.publish()
@@ -276,10 +276,10 @@ class Controller:
             SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name)),
             self._sources_to_publish,
             self._supervisor.save_snapshot,
-            self._control_parts,
+            self._controller_state_parts,
             saved,
         )
-        self._links = WorkerLinks(self._publisher, self._ejections, self._replace_if_unlinked)
+        self._links = WorkerLinks(self._publisher, self._ejections, self._replace_unlinked_worker)
         self._watcher = FileWatcher(self._parser.parse, self._on_file_change, wall_time)
         self._cluster.subscribe(self._on_registry_change)
         self._cluster.subscribe_applied(log_applied)
@@ -287,7 +287,7 @@ class Controller:
         self._closers += [probes.close, self._prober.close, self._resolver.close, self._dns.close]
         parts = ReloaderDeps(
             parse=self._watcher.read_config,
-            prepare=self._certificates.prepare,
+            prepare=self._certificates.preload,
             activate=self._activate_config,
             supervisor=self._supervisor,
             store=self._cluster,
@@ -319,12 +319,12 @@ class Controller:
         self.read_counters, self.upgrade = self._supervisor.read_counters, self._supervisor.upgrade
         self.sync, self.changes = self._reloader.sync, self._changes.latest_changes
 
-    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> DeniedEndpoints:
+    def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         entry = self._cluster.registry.upstreams.get(upstream)
-        return denied_endpoints(entry, backend, self.resolved(), self._admins.current)
+        return explain_endpoint_denial(entry, backend, self.resolved(), self._admins.current)
 
     async def _open_admin(self, socks: list[socket.socket]) -> AdminServer:
-        admin = AdminServer(self, lambda: self._certificates.admin_context(self.config))
+        admin = AdminServer(self, lambda: self._certificates.admin_tls_context(self.config))
         self._cluster.subscribe_applied(admin.events.on_applied)
         for server, sock in zip((admin, ProbeServer(self, admin.alarms)), socks, strict=False):
             self._closers.append(server.stop)
@@ -374,14 +374,14 @@ class Controller:
             "welcome": self._on_welcome,
             "bound": self._supervisor.on_bound,
             "workers": lambda workers, _: self._supervisor.on_workers(workers),
-            "metrics": self._supervisor.on_metrics,
+            "metrics": self._supervisor.on_counter_fds,
             "link": self._on_worker_link,
             "reload": self._on_reload,
-            "upgraded": self._supervisor.on_upgraded,
+            "upgraded": self._supervisor.on_upgrade_result,
             "yours": self._supervisor.on_handover,
             "unready": self._on_unready,
             "reopen": lambda _, __: daemon_log.reopen(),
-            "stop": lambda _, __: self._finish(),
+            "stop": lambda _, __: self._request_exit(),
             "rest": self._on_pause,
         }[message["kind"]](message, fds)
 
@@ -408,13 +408,13 @@ class Controller:
         self._channel.send_heartbeat()
 
     def _on_pause(self, _: Message, __: list[int]) -> None:
-        finish = functools.partial(self._finish, again=True)
+        finish = functools.partial(self._request_exit, again=True)
         if self._started:
             self._spawn(self._reloader.when_idle(finish))
         else:
             finish()
 
-    def _finish(self, *, again: bool = False) -> None:
+    def _request_exit(self, *, again: bool = False) -> None:
         """End `main`, because the supervisor requested it or has exited along with the workers."""
         if not self._finished.done():
             self._finished.set_result(again)
@@ -437,7 +437,7 @@ class Controller:
 
     # Workers
 
-    def _replace_if_unlinked(self, slot: int) -> None:
+    def _replace_unlinked_worker(self, slot: int) -> None:
         """
         Replace a worker that is serving but dropped its link over an unreadable config snapshot.
         """
@@ -461,7 +461,7 @@ class Controller:
             admins=self._admins.current,
         )
 
-    def _control_parts(self) -> dict[str, bytes]:
+    def _controller_state_parts(self) -> dict[str, bytes]:
         return {
             PART: self._active.part,
             CHECKS_PART: orjson.dumps(self._prober.to_dict()),
@@ -479,7 +479,7 @@ class Controller:
 
     def _on_registry_change(self, registry: Registry) -> None:
         # Lock operations occur by the thousand and do not concern the workers.
-        if not self._publisher.advance_revision(registry) and self._started:
+        if not self._publisher.try_mark_routed(registry) and self._started:
             self._publisher.schedule_publish()
 
     def _on_backends_change(self) -> None:
@@ -532,7 +532,7 @@ class Controller:
         return self._publisher.snapshot
 
     def _worker_statuses(self) -> list[WorkerStatus]:
-        return self._supervisor.worker_statuses(self._publisher.acked_number)
+        return self._supervisor.worker_statuses(self._publisher.acked_snapshot_number)
 
     def _started_at(self) -> float:
         """Return the instance's start time in Unix time, adjusted for any clock steps since."""
@@ -585,7 +585,7 @@ class Controller:
             return f"the {server} has returned no address for {name}"
         if reason := self._cluster.awaiting_promotion_reason():
             return reason
-        undecided = self._prober.count_pending()
+        undecided = self._prober.count_awaiting_first_result()
         return (
             f"waiting for initial health checks: {undecided} pending" if undecided else self._isolation.reason
         )

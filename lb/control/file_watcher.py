@@ -94,7 +94,7 @@ class FileWatcher:
         """Parse the files for a caller that may activate the result."""
         files = self._files
         # Stat before parsing, so that a later write is detected.
-        stamp = await asyncio.to_thread(_config_stamp, files, self._secrets)
+        stamp = await asyncio.to_thread(_config_file_stamps, files, self._secrets)
         loaded = await self._parse()
         self._last_read = (loaded.files, loaded.digest, stamp if loaded.files == files else None)
         return loaded
@@ -128,7 +128,7 @@ class FileWatcher:
             self._retry_polls -= 1
             if not self._retry_polls:
                 self._parsed_stamp = None
-        stamp = await asyncio.to_thread(_config_stamp, files, self._secrets)
+        stamp = await asyncio.to_thread(_config_file_stamps, files, self._secrets)
         stable, self._polled_stamp = stamp == self._polled_stamp, stamp
         if not stable or stamp == self._parsed_stamp:
             return
@@ -171,6 +171,6 @@ def _latest_ctime(files: tuple[str, ...]) -> float:
     return newest
 
 
-def _config_stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> FileStamps:
+def _config_file_stamps(files: tuple[str, ...], secrets: tuple[str, ...]) -> FileStamps:
     directories = sorted({os.path.dirname(path) for path in files})
     return file_stamps((*files, *directories, *secrets))

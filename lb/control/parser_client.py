@@ -115,7 +115,7 @@ class ParserClient:
         if "errors" in data:
             raise ConfigErrors.from_dict(data)
         known = self._config if data["config"] is None else None
-        loaded = await asyncio.to_thread(_decode_loaded, data, known)
+        loaded = await asyncio.to_thread(_decode_loaded_config, data, known)
         self._last_digest, self._config = data["content"], loaded.config
         return loaded
 
@@ -152,7 +152,7 @@ class ParserClient:
             pipe.close()  # This also closes stdout.
 
 
-def _decode_loaded(data: dict[str, Any], known: Config | None) -> LoadedConfig:
+def _decode_loaded_config(data: dict[str, Any], known: Config | None) -> LoadedConfig:
     with gc_paused():
         return loaded_from_dict(data, known)
 

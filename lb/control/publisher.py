@@ -84,7 +84,7 @@ class SnapshotPublisher:
         """The latest config snapshot. The first access builds one if necessary."""
         return self._snapshot or self.publish()
 
-    def acked_number(self, slot: int) -> int:
+    def acked_snapshot_number(self, slot: int) -> int:
         """Return the latest config snapshot number that a worker acknowledged, or 0."""
         worker = self._workers.get(slot)
         return 0 if worker is None else worker.acked_number
@@ -128,7 +128,7 @@ class SnapshotPublisher:
             at = max(loop.time(), self._next_at)
             self._timer = loop.call_at(at, self.publish)
 
-    def advance_revision(self, registry: Registry) -> bool:
+    def try_mark_routed(self, registry: Registry) -> bool:
         """Mark a revision as routed if it does not affect workers. Return False if it does."""
         last = self._registry
         if (

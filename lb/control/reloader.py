@@ -30,8 +30,8 @@ from lb.config.section import Section, needs_restart
 from lb.config.store import STORE_KEYS
 from lb.control.active_config import ActiveConfig
 from lb.control.backend_sync import (
-    FileMembership,
     FileSyncResult,
+    FileUpstreams,
     LastAppliedStore,
     dry_run_all,
     plan_proposals,
@@ -166,7 +166,7 @@ class Reloader:
         if self._last is not None and self._last[0] is wanted and self._last[1] is running:
             return ConfigDiff(needs_restart=self._last[2]), running
         changes = await asyncio.to_thread(diff, running, wanted)
-        config = keep_restart_keys(running, wanted)
+        config = keep_restart_only_settings(running, wanted)
         self._last = wanted, config, changes.needs_restart
         return changes, config
 
@@ -217,7 +217,7 @@ class Reloader:
             await self._deps.prepare(loaded.config)
             running = self._active.loaded.config
             changes = await asyncio.to_thread(diff, running, loaded.config)
-            loaded = replace(loaded, config=keep_restart_keys(running, loaded.config))
+            loaded = replace(loaded, config=keep_restart_only_settings(running, loaded.config))
             by = Actor(member=self._deps.member, source="rollout")
             reply = await self._apply_config(loaded, changes, by, force=False)
             # Report its backend changes too, although the registry already had them.
@@ -234,7 +234,7 @@ class Reloader:
         deps = self._deps
         async with self._reload_lock():
             config = self._active.loaded.config
-            declared = FileMembership.from_config(config)
+            declared = FileUpstreams.from_config(config)
             commands = plan_sync(declared, by=by, at=deps.wall())
             if dry_run:
                 outcome, _ = dry_run_all(deps.store.registry, commands)
@@ -289,7 +289,7 @@ class Reloader:
             outcome = await self._propose(by, force=force)
             outcome.warnings += await self._reset_splits(before.loaded.config, loaded, by)
             outcome.warnings += runtime_change_warnings(
-                before.loaded.config.upstream, FileMembership.from_config(loaded.config), deps.store.registry
+                before.loaded.config.upstream, FileUpstreams.from_config(loaded.config), deps.store.registry
             )
             snapshot = deps.publisher.publish()
             timeout = max(APPLY_TIMEOUT_S, loop.time() - start)
@@ -325,10 +325,10 @@ class Reloader:
             "needs_restart": changes.needs_restart,
             "refused": outcome.refused(),
             "stale": outcome.stale(),
-            "differs": outcome.differs(),
+            "differs": outcome.differing_backends(),
             "warnings": [*loaded.warnings, *outcome.warnings],
         }
-        _add_pending(reply, outcome)
+        _add_pending_upstreams(reply, outcome)
         return reply
 
     async def _dry_run(
@@ -351,7 +351,7 @@ class Reloader:
             return []  # Its backends were applied in the revision that activated the rollout.
         return plan_proposals(
             deps.memory,
-            FileMembership.from_config(loaded.config),
+            FileUpstreams.from_config(loaded.config),
             deps.store.registry,
             by=by,
             at=deps.wall(),
@@ -396,13 +396,13 @@ class Reloader:
         return await propose_all(deps.store, deps.memory, commands)
 
 
-def keep_restart_keys(running: Config, wanted: Config) -> Config:
+def keep_restart_only_settings(running: Config, wanted: Config) -> Config:
     """Return `wanted`, but with the `running` values of all settings that require a restart."""
     update: dict[str, Any] = {}
     for name, field in Config.model_fields.items():
         before, after = getattr(running, name), getattr(wanted, name)
         if isinstance(before, Section) and isinstance(after, Section):
-            retained = {key: getattr(before, key) for key in _restart_keys(type(after))}
+            retained = {key: getattr(before, key) for key in _restart_only_keys(type(after))}
             update[name] = after.model_copy(update=retained)
         elif needs_restart(field):
             update[name] = before
@@ -419,7 +419,7 @@ def keep_restart_keys(running: Config, wanted: Config) -> Config:
     return wanted.model_copy(update=update)
 
 
-def _restart_keys(section: type[Section]) -> list[str]:
+def _restart_only_keys(section: type[Section]) -> list[str]:
     return [key for key, field in section.model_fields.items() if needs_restart(field)]
 
 
@@ -477,7 +477,7 @@ def _log_outcome(outcome: FileSyncResult) -> None:
             "backend list has a newer change",
             *(stale["upstream"], stale["backend"]),
         )
-    for each in outcome.differs():
+    for each in outcome.differing_backends():
         log.warning(
             "upstream %s: %s differs from the registry (the cluster's backend list), "
             "which takes precedence when a config file is first loaded; run `lb config "
@@ -510,11 +510,11 @@ def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> api.Reload:
         "revision": max((each.revision for each in outcome.replies.values()), default=0),
         "dry_run": dry_run,
     }
-    _add_pending(reply, outcome)
+    _add_pending_upstreams(reply, outcome)
     return reply
 
 
-def _add_pending(reply: api.Reload, outcome: FileSyncResult) -> None:
+def _add_pending_upstreams(reply: api.Reload, outcome: FileSyncResult) -> None:
     if outcome.pending:
         reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.pending_reason}
 

@@ -24,7 +24,7 @@ from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutco
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_digest
 from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
-from lb.control.backend_sync import FileMembership
+from lb.control.backend_sync import FileUpstreams
 from lb.control.parser_client import ParserClient
 from lb.control.reloader import Reloader
 from lb.errors import AccordError, error_reason
@@ -138,19 +138,19 @@ class RolloutManager:
         voting, active = registry.voting_rollout, registry.active_rollout
         if voting is not None and self._cluster.name in voting.pending_voters:
             await self._vote(voting.id)
-        wanted = pending_rollout_id(registry, self._active_id, self._failed_id)
+        wanted = pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id)
         if wanted is not None or (active is None and self._is_stored):
             await self._apply_decision(wanted or 0)
         await self._release_unused()
 
     @property
-    def _active_id(self) -> int:
+    def _active_rollout_id(self) -> int:
         """The ID of the rollout active on this instance, or 0 for the local config file."""
         rollout = self._reloader.active.loaded.rollout
         return 0 if rollout is None else rollout.id
 
     @property
-    def _failed_id(self) -> int | None:
+    def _failed_rollout_id(self) -> int | None:
         """The ID of the rollout that this instance failed to apply, if any."""
         return None if self._problem is None else self._problem.rollout
 
@@ -163,8 +163,8 @@ class RolloutManager:
             return
         objection, digest, says = "", "", None
         try:
-            ready = await self._prepare_task(rollout.name, rollout.config)
-            declared = FileMembership.from_config(ready.loaded.config)
+            ready = await self._get_or_start_prepare_task(rollout.name, rollout.config)
+            declared = FileUpstreams.from_config(ready.loaded.config)
             digest = declared.digest()
             says = declared if rollout.offered.by.member == self._cluster.name else None
         except AccordError as error:
@@ -205,7 +205,7 @@ class RolloutManager:
         rolled = StoredRollout(rollout.id, rollout.name, rollout.config)
         self._problem = None
         try:
-            loaded = (await self._prepare_task(rollout.name, rollout.config)).loaded
+            loaded = (await self._get_or_start_prepare_task(rollout.name, rollout.config)).loaded
             assert loaded.rollout is not None, "internal error: the rollout's config was not parsed"
             in_place = replace(loaded.rollout, id=rollout.id)
             await self._save_rollout(replace(rolled, replaced_digest=in_place.instead_of))
@@ -246,7 +246,7 @@ class RolloutManager:
 
     # --- Preparing ----------------------------------------------------------------------------
 
-    def _prepare_task(self, name: str, config: str) -> asyncio.Task[PreparedConfig]:
+    def _get_or_start_prepare_task(self, name: str, config: str) -> asyncio.Task[PreparedConfig]:
         """Return the task that prepares a config, starting one if none exists or it failed."""
         task = self._prepared.get(config)
         if task is None or (task.done() and task.exception() is not None):
@@ -271,7 +271,7 @@ class RolloutManager:
         needed = {registry.voting_rollout.config} if registry.voting_rollout else set()
         if (
             registry.active_rollout
-            and pending_rollout_id(registry, self._active_id, self._failed_id) is not None
+            and pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id) is not None
         ):
             needed.add(registry.active_rollout.config)
         for config in self._prepared.keys() - needed - self._offering:
@@ -315,7 +315,7 @@ class RolloutManager:
         raise_if_refused(dry_reply)
         self._offering.add(config)
         try:
-            ready = self._prepare_task(name, config)
+            ready = self._get_or_start_prepare_task(name, config)
             await asyncio.wait({ready}, timeout=PRECHECK_S)
             if ready.done():
                 ready.result()
@@ -372,12 +372,12 @@ class RolloutManager:
     async def wait_applied(self, _: object, params: JsonDict) -> JsonDict:
         """Return this instance's rollout state once it has applied the decision or failed to."""
         until = self._loop.time() + min(params["seconds"], APPLY_TIMEOUT_S)
-        while not self._is_applied(params["revision"]) and (left := until - self._loop.time()) > 0:
+        while not self._has_handled_decision(params["revision"]) and (left := until - self._loop.time()) > 0:
             await asyncio.wait({self._applied}, timeout=min(left, POLL_S))
-        return {"rollout": self._active_id, "problem": self.problem}
+        return {"rollout": self._active_rollout_id, "problem": self.problem}
 
-    def _is_applied(self, revision: int) -> bool:
+    def _has_handled_decision(self, revision: int) -> bool:
         """Return whether this instance has handled the decision as of `revision` or later."""
         registry = self._cluster.registry
-        settled = pending_rollout_id(registry, self._active_id, self._failed_id) is None
+        settled = pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id) is None
         return registry.revision >= revision and not self._applying and settled

@@ -61,7 +61,7 @@ class SupervisorClient:
         """Handle the notice that the previous version has handed the instance over."""
         self.upgrading = None
 
-    def on_upgraded(self, message: Message, _: list[int]) -> None:
+    def on_upgrade_result(self, message: Message, _: list[int]) -> None:
         """Handle the result of an upgrade, which this controller may not have requested."""
         if message["error"]:
             error, at = message["error"], message["at"]
@@ -74,7 +74,7 @@ class SupervisorClient:
         """Record the current worker of each slot."""
         self._workers = message["workers"]
 
-    def on_metrics(self, message: Message, fds: list[int]) -> None:
+    def on_counter_fds(self, message: Message, fds: list[int]) -> None:
         """Store the file descriptors of counter memory. A slot's memory never changes."""
         for slot, fd in zip(message["slots"], fds, strict=True):
             if slot in self.metrics:
@@ -118,7 +118,7 @@ class SupervisorClient:
         """Have the supervisor bind these listener addresses. Raise StartError on failure."""
         await self._bind(list(addresses), [])
 
-    async def bind_own(self, addresses: Sequence[str]) -> list[socket.socket]:
+    async def bind_controller_addresses(self, addresses: Sequence[str]) -> list[socket.socket]:
         """Bind addresses on which the controller itself accepts. Return the sockets in order."""
         return [socket.socket(fileno=fd) for fd in await self._bind([], list(addresses))]
 

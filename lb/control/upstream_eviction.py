@@ -26,7 +26,7 @@ REMOVAL_BATCH = 256
 QueryMembers = Callable[[], Awaitable[Mapping[str, Mapping[str, Any]]]]
 
 
-def upstream_overflow(registry: Registry, commands: Sequence[ApplyFile]) -> int:
+def count_excess_upstreams(registry: Registry, commands: Sequence[ApplyFile]) -> int:
     """Return how many new upstreams would not fit in the registry; zero or less if all fit."""
     new = sum(command.upstream not in registry.upstreams for command in commands)
     return new and len(registry.upstreams) + new - UPSTREAMS_MAX
@@ -48,7 +48,7 @@ def select_evictions(
             at=commands[0].at,
             if_match=(revision,),  # Only if the upstream has not changed in the meantime.
         )
-        for revision, name in sorted(free)[: max(0, upstream_overflow(registry, commands))]
+        for revision, name in sorted(free)[: max(0, count_excess_upstreams(registry, commands))]
     ]
 
 
@@ -56,7 +56,7 @@ async def plan_evictions(
     registry: Registry, commands: Sequence[ApplyFile], own: Collection[str], query: QueryMembers
 ) -> list[RemoveUpstream]:
     """Return the removals needed, or none if a member does not report its upstreams."""
-    if upstream_overflow(registry, commands) <= 0:
+    if count_excess_upstreams(registry, commands) <= 0:
         return []
     in_use = set(own)
     for member, status in (await query()).items():

@@ -114,7 +114,7 @@ class _Query:
         return self.task is not None and not self.task.done()
 
     @property
-    def is_current(self) -> bool:
+    def has_fresh_records(self) -> bool:
         """Whether it has records from its latest attempt, rather than from an earlier one."""
         return self.records is not None and self.error is None and not self.running
 
@@ -175,9 +175,9 @@ class DnsClient:
         if resolver is None:
             return await _system_lookup(host)
         slots = _make_semaphores(TARGET_QUERIES_MAX)
-        queries = [self._get_query(resolver, host, kind, slots) for kind in _address_types()]
-        await _wait_for_queries(queries, lambda: any(each.is_current for each in queries))
-        if not any(each.is_current for each in queries):
+        queries = [self._get_or_start_query(resolver, host, kind, slots) for kind in _address_types()]
+        await _wait_for_queries(queries, lambda: any(each.has_fresh_records for each in queries))
+        if not any(each.has_fresh_records for each in queries):
             raise _lookup_error(queries)
         return _merge_addresses(queries)
 
@@ -185,9 +185,9 @@ class DnsClient:
         resolver = self._get_resolver()
         if resolver is None:
             raise LookupFailedError(0, "no DNS server is configured for SRV lookups")
-        query = self._get_query(resolver, name, "SRV", _make_semaphores(1))
+        query = self._get_or_start_query(resolver, name, "SRV", _make_semaphores(1))
         await _wait_for_queries([query], lambda: False)
-        if not query.is_current:
+        if not query.has_fresh_records:
             raise _lookup_error([query])
         answer, ttl = query.records, query.ttl(_now())
         offered = [record for record in answer if record.target != dns.name.root and record.port]
@@ -200,7 +200,7 @@ class DnsClient:
         )
         for priority in sorted({record.priority for record in offered})[:PRIORITIES_MAX]:
             targets = [record for record in offered if record.priority == priority]
-            found = await self._resolve_targets(resolver, targets, additional)
+            found = await self._resolve_srv_targets(resolver, targets, additional)
             if isinstance(found, DnsAnswer):
                 standby = sorted(
                     f"{_srv_target(record)}:{record.port} (standby with SRV priority {record.priority})"
@@ -217,7 +217,7 @@ class DnsClient:
             failures[0] if failures else NoSuchNameError(0, "the SRV record marks the service as unavailable")
         )
 
-    async def _resolve_targets(
+    async def _resolve_srv_targets(
         self,
         resolver: dns.asyncresolver.Resolver,
         records: Sequence[Any],
@@ -236,7 +236,9 @@ class DnsClient:
             if known := additional.get(f"{host}.") or self._lookup_hosts_file(host):
                 hosts[host] = known
             else:
-                host_queries[host] = [self._get_query(resolver, host, kind, slots) for kind in rdtypes]
+                host_queries[host] = [
+                    self._get_or_start_query(resolver, host, kind, slots) for kind in rdtypes
+                ]
         queries = [query for each in host_queries.values() for query in each]
         await _wait_for_queries(queries, lambda: bool(hosts) or any(each.records for each in queries))
         if not hosts and not any(each.records for each in queries):
@@ -264,7 +266,9 @@ class DnsClient:
         listed = self._load_hosts_file().get(host.rstrip("."))
         return DnsAnswer(tuple(listed), FILE_TTL_S) if listed else None
 
-    def _get_query(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots) -> _Query:
+    def _get_or_start_query(
+        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
+    ) -> _Query:
         """Return a query, starting it unless it is running or its last response is still valid."""
         now = _now()
         if now - self._swept_at > UNUSED_S:
@@ -273,7 +277,7 @@ class DnsClient:
             self._queries = {key: each for key, each in known if now - each.used_at < UNUSED_S}
         query = self._queries.setdefault((name, kind), _Query(name, kind))
         query.used_at = now
-        expired = not query.is_current or (
+        expired = not query.has_fresh_records or (
             now - query.answered_at > min(_min_ttl(query.records), TTL_MAX) - TTL_MARGIN_S
         )
         if expired and not query.running:

@@ -19,7 +19,14 @@ from random import Random
 from lb.config.schema import Config
 from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
-from lb.ipc.endpoints import KUBERNETES, Resolved, Weights, backend_addresses, is_service, needs_resolving
+from lb.ipc.endpoints import (
+    KUBERNETES,
+    Resolved,
+    Weights,
+    backend_addresses,
+    is_service_address,
+    needs_resolving,
+)
 from lb.model import HTTPS
 from lb.net.ip import unmap_ipv4
 from lb.registry import Registry
@@ -107,7 +114,7 @@ class Resolver:
         """Return why a backend's addresses are missing, stale or incomplete, or None."""
         if not needs_resolving(address):
             return None
-        host = _lookup_name(address)
+        host = _name_to_look_up(address)
         return self.errors.get(host) or self._unused.get(host)
 
     def first_unresolved(self) -> str:
@@ -160,7 +167,7 @@ class Resolver:
         await asyncio.gather(*self._cancelled, return_exceptions=True)
 
     def _sync_tasks(self) -> None:
-        hosts = {_lookup_name(address) for address in self._wanted | self._extra}
+        hosts = {_name_to_look_up(address) for address in self._wanted | self._extra}
         for host in self._tasks.keys() - hosts:
             self._remove_host(host)
         for host in sorted(hosts - self._tasks.keys()):
@@ -168,7 +175,7 @@ class Resolver:
             if (answer := self._restored.pop(host, None)) is not None:
                 self._addresses[host] = self._unconfirmed[host] = answer
             self._start_lookup(host)
-        self._update_all_tried()
+        self._update_first_lookups_done()
         self._publish()
 
     def _start_lookup(self, host: str) -> None:
@@ -220,7 +227,7 @@ class Resolver:
             await asyncio.sleep(self._retry * self._rng.uniform(1.0, 2.0))
 
     def _result_stream(self, host: str) -> AsyncGenerator[DnsAnswer]:
-        if self._watch_service is not None and _is_watched(host):
+        if self._watch_service is not None and _is_push_based(host):
             return self._watch_service(host)
         return self._poll_dns(host)
 
@@ -243,7 +250,7 @@ class Resolver:
         if retained:
             self._unconfirmed[host] = retained
         self._addresses[host], unused = _normalize_addresses((*found.addresses, *retained))
-        self._record_unused(host, (*found.unresolved, *unused), found.inactive)
+        self._record_excluded_endpoints(host, (*found.unresolved, *unused), found.inactive)
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
             self._resolved = {}  # Force `_publish` to notify, even if the addresses are unchanged.
@@ -259,12 +266,12 @@ class Resolver:
     def _notify(self) -> None:
         self._notify_timer = None
         start = self._loop.time()
-        self._update_all_tried()
+        self._update_first_lookups_done()
         self._publish()
         done = self._loop.time()
         self._notify_at = done + PAUSE_FACTOR * (done - start)
 
-    def _record_unused(self, host: str, unusable: Sequence[str], inactive: Sequence[str]) -> None:
+    def _record_excluded_endpoints(self, host: str, unusable: Sequence[str], inactive: Sequence[str]) -> None:
         """Record why endpoints are left out. Warn once if any is unusable or none is left."""
         self._unused.pop(host, None)
         empty = not self._addresses[host]
@@ -273,7 +280,9 @@ class Resolver:
             listed = ", ".join(unused[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
             self._unused[host] = f"not used: {listed}"
         elif empty:
-            self._unused[host] = "the service has no endpoints" if is_service(host) else "it has no address"
+            self._unused[host] = (
+                "the service has no endpoints" if is_service_address(host) else "it has no address"
+            )
         if not unusable and not (empty and inactive):
             self._warned.discard(host)
         elif host not in self._warned:
@@ -300,7 +309,7 @@ class Resolver:
             log.warning("%s cannot be resolved: %s; %s", host, reason, retained)
         self.errors[host] = reason
 
-    def _update_all_tried(self) -> None:
+    def _update_first_lookups_done(self) -> None:
         if self._untried:
             self._all_tried.clear()
         else:
@@ -310,24 +319,26 @@ class Resolver:
         resolved = {}
         for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
-            port = "" if is_service(address) else f":{split_host_port(address.removeprefix(HTTPS))[1]}"
-            if answer := self._addresses.get(_lookup_name(address)):
+            port = (
+                "" if is_service_address(address) else f":{split_host_port(address.removeprefix(HTTPS))[1]}"
+            )
+            if answer := self._addresses.get(_name_to_look_up(address)):
                 resolved[address] = tuple(f"{scheme}{each}{port}" for each in answer)
         if resolved != self._resolved:
             self._resolved = resolved
             self._on_change()
 
 
-def _lookup_name(address: str) -> str:
+def _name_to_look_up(address: str) -> str:
     """Return the name to look up: the hostname, or the whole address of a service."""
     if not needs_resolving(address):
         raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
-    if is_service(address):
+    if is_service_address(address):
         return address
     return split_host_port(address.removeprefix(HTTPS))[0]
 
 
-def _is_watched(host: str) -> bool:
+def _is_push_based(host: str) -> bool:
     """Return whether the source pushes changes, so that it need not be polled."""
     return host.startswith(KUBERNETES)
 

@@ -63,7 +63,7 @@ class OutlierEjector:
         self._rng = rng
         self._upstreams: dict[str, Ejections] = {}
         self._last_health: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
-        # Cache for `_cached_pool`.
+        # Cache for `_cached_ejection_pool`.
         self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)
         self.ejections: Ejected = {}
@@ -82,7 +82,7 @@ class OutlierEjector:
             cause,
             slot,
             rule=outlier_settings(configured),
-            pool=self._cached_pool(upstream, sources),
+            pool=self._cached_ejection_pool(upstream, sources),
             now=now,
             rng=self._rng,
         )
@@ -160,7 +160,7 @@ class OutlierEjector:
             if now < ejection.until and each.endswith(tuple(by_name))
         }
 
-    def _cached_pool(self, upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
+    def _cached_ejection_pool(self, upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
         """
         Return `ejection_pool`, cached: in a total outage, thousands of reports arrive per second.
         """

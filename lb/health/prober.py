@@ -94,7 +94,7 @@ class _ProbeState:
     def set_in_service(self, in_service: bool) -> None:
         self.in_service = in_service
         if not in_service:
-            self.health.note_out_of_service()
+            self.health.treat_as_new_if_failing()
             self.cached = None
 
     def to_dict(self) -> dict[str, Any]:
@@ -250,12 +250,12 @@ class Prober:
         counts = watch.passed, watch.failed
         return CheckStatus(health.state, watch.last, *counts, health.changed_at, health.down_s)
 
-    def count_pending(self) -> int:
+    def count_awaiting_first_result(self) -> int:
         """Count the endpoints without a first status; 0 after `FIRST_RESULTS_S`."""
         if self._loop.time() >= self._ready_by:
             return 0
         # Iterate over a copy, because admin API threads also call this.
-        return sum(not watch.health.decided for watch in tuple(self._states.values()))
+        return sum(not watch.health.is_status_known for watch in tuple(self._states.values()))
 
     def to_dict(self) -> dict[str, Any]:
         """Return the state for the next controller, as JSON data."""
@@ -326,7 +326,9 @@ class Prober:
     def _start_probing(self, key: Key, watch: _ProbeState) -> None:
         """Start probing: immediately if the status is unknown, otherwise after a random delay."""
         self._states[key] = watch
-        self._spawn_task(watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.decided else 0.0)
+        self._spawn_task(
+            watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.is_status_known else 0.0
+        )
 
     def _address_lock(self, target: ProbeTarget) -> asyncio.Lock:
         lock = self._locks.get(target.address)
@@ -391,7 +393,7 @@ class Prober:
         if result.inconclusive:
             # Do not count this: if local ports run out at peak load, every backend would be marked
             # down.
-            self._warn_exhausted(target, result.reason)
+            self._warn_local_exhaustion(target, result.reason)
             return
         if result.ok:
             watch.passed += 1
@@ -402,7 +404,7 @@ class Prober:
             watch.set_in_service(watch.in_service)
             self._publish_one(target, watch.health.effective_state)
 
-    def _warn_exhausted(self, target: ProbeTarget, reason: str) -> None:
+    def _warn_local_exhaustion(self, target: ProbeTarget, reason: str) -> None:
         if self._exhaustion_throttle.allow(self._loop.time()):
             log.warning(
                 "cannot run health checks from this instance, so backends keep their health "
@@ -424,7 +426,7 @@ class Prober:
         if state is Health.HEALTHY:
             self._recovered += 1
             if self._recovered == 1:
-                self._loop.call_later(LOG_WINDOW_S, self._log_suppressed)
+                self._loop.call_later(LOG_WINDOW_S, self._log_suppressed_recoveries)
             if self._recovered > RECOVERY_LOGS_MAX:
                 return
         level = logging.INFO if state is Health.HEALTHY else logging.WARNING
@@ -432,7 +434,7 @@ class Prober:
         extra = {"upstream": target.upstream, "backend": target.endpoint}
         log.log(level, "%s is %s: %s", where, state.value, reason, extra=extra)
 
-    def _log_suppressed(self) -> None:
+    def _log_suppressed_recoveries(self) -> None:
         more, self._recovered = self._recovered - RECOVERY_LOGS_MAX, 0
         if more > 0:
             log.info("%d more backends are healthy", more)

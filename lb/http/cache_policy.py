@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin
 
 from lb.http.conditional import parse_http_date
-from lb.http.header_policy import fold_name, is_url_override_header, is_user_header
+from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
 from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
@@ -29,7 +29,7 @@ VARY_MAX: Final = 16  # Header names in Vary.
 # matches no other request. Otherwise it holds the headers that plugins set.
 IdentityKey = bytes | None
 
-# The roles of a request header, as bits. Names are compared after `fold_name`, because many
+# The roles of a request header, as bits. Names are compared after `punctuation_to_dashes`, because many
 # backends read `X.Name` and `X_Name` as `X-Name`.
 _BYPASSES: Final = 1
 _IDENTIFIES: Final = 2
@@ -61,8 +61,10 @@ _CREDENTIALS: Final = (
     b"signature", b"password", b"jwt",
 )  # fmt: skip
 _roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
-# A translation table that applies `fold_name` to a whole header block and keeps its delimiters.
-_FOLD: Final = bytes(byte if byte in b"\r\n:" else fold_name(bytes([byte]).lower())[0] for byte in range(256))
+# A translation table that applies `punctuation_to_dashes` to a whole header block and keeps its delimiters.
+_FOLD: Final = bytes(
+    byte if byte in b"\r\n:" else punctuation_to_dashes(bytes([byte]).lower())[0] for byte in range(256)
+)
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
 
@@ -168,7 +170,7 @@ def _header_roles(name: bytes) -> int:
         role = _ROLES.get(plain, 0)
         if plain.startswith(_KEYED_PREFIXES) or is_url_override_header(plain):
             role |= _KEYED
-        if is_user_header(plain) or any(part in plain for part in _CREDENTIALS):
+        if is_user_identity_header(plain) or any(part in plain for part in _CREDENTIALS):
             role |= _IDENTIFIES
         if len(_roles_by_name) >= NAMES_CACHED_MAX:
             _roles_by_name.clear()
@@ -217,7 +219,7 @@ def check_storable(
     return freshness._replace(age=age)
 
 
-def is_full_response_unknown(status: int, lines: bytes) -> bool:
+def is_inconclusive_304(status: int, lines: bytes) -> bool:
     """
     Whether a response is a 304 that does not show whether the full response is cacheable.
 
@@ -249,7 +251,7 @@ def _no_store_reason(status: int, lines: bytes, directives: dict[str, bytes]) ->
     varies = parse_vary(lines)
     if varies is None:
         return "Vary: *"
-    if not _PER_CLIENT_HEADERS.isdisjoint(map(fold_name, varies)):
+    if not _PER_CLIENT_HEADERS.isdisjoint(map(punctuation_to_dashes, varies)):
         return "Vary lists a header that differs for each client"
     if len(parse_cache_tags(lines)) > TAGS_MAX:
         return f"more than {TAGS_MAX} tags"  # A purge by an excess tag would miss it.

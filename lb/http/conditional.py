@@ -174,8 +174,8 @@ def if_range_mismatch(request_lines: bytes, lines: bytes) -> bool:
     if date is not None:
         changed = [parse_http_date(value) for value in header_values(lines, b"last-modified")]
         return changed not in ([], [None], [date])
-    tags = [_opaque_tag(value) for value in header_values(lines, b"etag")]
-    return tags not in ([], [_opaque_tag(conditions[0])])
+    tags = [_bare_etag(value) for value in header_values(lines, b"etag")]
+    return tags not in ([], [_bare_etag(conditions[0])])
 
 
 def strip_range_headers(lines: bytes) -> bytes:
@@ -270,11 +270,11 @@ def _etag_matches(tags: bytes, etag: bytes, *, strong: bool) -> bool:
         return False
     if tags == etag:  # Fast path: browsers send back the tag that they received.
         return True
-    opaque = _opaque_tag(etag)
+    opaque = _bare_etag(etag)
     if opaque in tags:
         for found in islice(_TAGS.finditer(tags), TAGS_MAX):
             tag = found[1]
-            if tag and _opaque_tag(tag) == opaque and not (strong and _is_weak_etag(tag)):
+            if tag and _bare_etag(tag) == opaque and not (strong and _is_weak_etag(tag)):
                 return True
     return False
 
@@ -283,7 +283,7 @@ def _is_weak_etag(tag: bytes) -> bool:
     return tag.startswith(b"W/") or tag.startswith(b"w/")  # noqa: PIE810  # faster when compiled
 
 
-def _opaque_tag(tag: bytes) -> bytes:
+def _bare_etag(tag: bytes) -> bytes:
     return (tag[2:] if _is_weak_etag(tag) else tag).strip(b'"')
 
 

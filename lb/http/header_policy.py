@@ -135,7 +135,7 @@ def is_identity_header(name: bytes) -> bool:
     return name in IDENTITY_HEADERS or name.startswith(_PREFIXES_BY_INITIAL.get(name[:1], ()))
 
 
-def is_user_header(name: bytes) -> bool:
+def is_user_identity_header(name: bytes) -> bool:
     """Whether a lower-case name is an identity header for a user, not for an address or a URL."""
     return (
         is_identity_header(name)
@@ -150,7 +150,7 @@ def is_url_override_header(name: bytes) -> bool:
     return name in _URL_OVERRIDES or _FORWARDED_URL.fullmatch(name) is not None
 
 
-def fold_name(name: bytes) -> bytes:
+def punctuation_to_dashes(name: bytes) -> bytes:
     """
     Replace the punctuation in a lower-case header name with `-`.
 

@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from lb.http.header_policy import fold_name
-from lb.http.message import ANY_NAME, NAMES_CACHED_MAX, header_values, name_bit
+from lb.http.header_policy import punctuation_to_dashes
+from lb.http.message import ANY_NAME, NAMES_CACHED_MAX, header_values, name_hash_bit
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -76,7 +76,7 @@ class Headers:
             forwarded: The lines to forward, in the same format.
             read_only: The lower-case names that cannot be changed.
             plain: No name can be mistaken for another, as X_Name for X-Name.
-            names: The `name_bit` mask of the names that may be in `forwarded`.
+            names: The `name_hash_bit` mask of the names that may be in `forwarded`.
         """
         self._block = block
         self._read_only = read_only
@@ -200,14 +200,14 @@ class Headers:
     def _drop_lookalikes(self, name: str) -> None:
         """Remove the headers that a backend could mistake for `name`."""
         own = name.encode()
-        plain = fold_name(own)
+        plain = punctuation_to_dashes(own)
         lines = self.forwarded.split(b"\r\n")
         forwarded = [
             line
             for line in lines
             if line.find(b":") != len(own)
             or (other := line[: len(own)].lower()) == own
-            or fold_name(other) != plain
+            or punctuation_to_dashes(other) != plain
         ]
         if len(forwarded) < len(lines):
             self.forwarded = b"\r\n".join(forwarded)
@@ -246,8 +246,8 @@ def _cache_name(name: str) -> _HeaderName:
 
 
 def _name_mask(lower: str) -> i64:
-    """Return the `name_bit` hash of a name, or all bits for an empty name."""
-    return name_bit(ord(lower[0]), len(lower)) if lower else ANY_NAME
+    """Return the `name_hash_bit` hash of a name, or all bits for an empty name."""
+    return name_hash_bit(ord(lower[0]), len(lower)) if lower else ANY_NAME
 
 
 def is_valid_header(name: str, value: str) -> bool:

@@ -22,7 +22,7 @@ _CLIENT_CERT_LINE: Final = re.compile(rb"\r\nclient-cert(?:-chain)?:[^\r]*", re.
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
-def name_bit(first: i64, length: i64) -> i64:
+def name_hash_bit(first: i64, length: i64) -> i64:
     """Hash a header name to one of 64 bits, from its first byte (in either case) and its length."""
     return 1 << ((first & 31) + 7 * length & 63)
 
@@ -66,7 +66,7 @@ class RequestFields:
         self.memo = b""
         self.memo_key: object = None
         self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
-        self.names: i64 = ANY_NAME  # `name_bit` mask of `forwarded`; a clear bit means absent
+        self.names: i64 = ANY_NAME  # `name_hash_bit` mask of `forwarded`; a clear bit means absent
 
     def trust_identity_headers(self, *, drop_client_cert: bool = False) -> None:
         """

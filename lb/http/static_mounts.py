@@ -70,7 +70,7 @@ class Mount:
         self.directories: dict[str, str] = {}
         for url in [self.prefix, *[rule.start for rule in self._rules]] if self._rules else []:
             probe = url + ANY_NAME
-            name = self._decode(probe, self.rewrite(probe))
+            name = self._file_name_for_path(probe, self.rewrite(probe))
             if name is not None and name.rpartition("/")[2] == "\x01":
                 self.directories[url] = name[:-1]
 
@@ -85,12 +85,12 @@ class Mount:
         if received == target:
             return decode_file_name(target, self.prefix)
         original = _path_of(received)
-        name = self._decode(original, _path_of(target))
+        name = self._file_name_for_path(original, _path_of(target))
         if name is not None and name[-1:] in "/" and original in self.directories:
             return name[:-1] or "."  # Stripping "/docs" gives "/", but the client omitted the slash.
         return name
 
-    def hides(self, name: str) -> bool:
+    def is_hidden_file(self, name: str) -> bool:
         """Whether `name` is or is inside a dotfile that the route does not allow."""
         return is_hidden(name, self._dotfiles)
 
@@ -107,7 +107,7 @@ class Mount:
             return False
         return self.rewrite(original + "/") == self.rewrite(original).rstrip("/") + "/"
 
-    def _decode(self, original: str, path: str) -> str | None:
+    def _file_name_for_path(self, original: str, path: str) -> str | None:
         """Return the name for a rewritten path. The route's prefix is never removed twice."""
         stripped = original != path and original.endswith(path)
         prefix = self.prefix if _is_below(path, self.prefix) and not stripped else ""

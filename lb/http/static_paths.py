@@ -206,12 +206,12 @@ def is_hidden(name: str, allowed: Sequence[str]) -> bool:
     parts = name.split("/")
     for at, part in enumerate(parts):
         dotted = part[:1] == "." and (at > 0 or part != _WELL_KNOWN)
-        if dotted and not any(_permits_segment(pattern, parts, at) for pattern in allowed):
+        if dotted and not any(_permits_dot_segment(pattern, parts, at) for pattern in allowed):
             return True
     return False
 
 
-def _permits_segment(pattern: str, parts: list[str], at: int) -> bool:
+def _permits_dot_segment(pattern: str, parts: list[str], at: int) -> bool:
     if "/" in pattern:
         globs = pattern.removeprefix("/").split("/")
         if not at < len(globs) <= len(parts) or not all(map(fnmatchcase, parts, globs)):
@@ -259,7 +259,7 @@ def _accepts_encoding(weights: dict[bytes, bytes], coding: str) -> bool:
     return weight is not None and _Q_ZERO.fullmatch(weight) is None
 
 
-def wants_page(
+def wants_fallback_page(
     name: str, accept: list[bytes], destination: list[bytes], overrides: Mapping[str, str]
 ) -> bool:
     """

@@ -169,7 +169,7 @@ class RequestValues:
         self._names: dict[str, set[bytes]] | None = None
 
     @property
-    def used(self) -> bool:
+    def was_queried(self) -> bool:
         """Whether a value was looked up. If so, a decision may not hold for other requests."""
         return self._found is not None
 
@@ -185,9 +185,9 @@ class RequestValues:
             elif source == "header":
                 lines = _join_lines(header_values(self._block, name.encode()))
             elif source == "cookie":
-                lines = _cookie_lines(header_values(self._block, b"cookie"), name.encode())
+                lines = _joined_cookie_values(header_values(self._block, b"cookie"), name.encode())
             else:
-                lines = _query_lines(self._target.partition(b"?")[2], name.encode())
+                lines = _joined_query_values(self._target.partition(b"?")[2], name.encode())
             values = self._found[key] = Values(lines.decode(errors="replace").split("\n")[1:-1])
         return values
 
@@ -242,7 +242,7 @@ def _join_lines(values: list[bytes]) -> bytes:
     return b"\n".join([b"", *values, b""])
 
 
-def _cookie_lines(headers: list[bytes], name: bytes) -> bytes:
+def _joined_cookie_values(headers: list[bytes], name: bytes) -> bytes:
     """Return the values of all cookies `name`, without enclosing quotes (RFC 6265 4.1.1)."""
     lines = _join_lines(_cookie_pattern(name).findall(b";" + b";".join(headers)))
     return _TRAILING_BLANKS.sub(b"", lines).replace(b'\n"', b"\n").replace(b'"\n', b"\n")
@@ -253,7 +253,7 @@ def _cookie_pattern(name: bytes) -> re.Pattern[bytes]:
     return re.compile(rb";[ \t]*+%b[ \t]*+=[ \t]*+([^;]*)" % re.escape(name))
 
 
-def _query_lines(query: bytes, name: bytes) -> bytes:
+def _joined_query_values(query: bytes, name: bytes) -> bytes:
     """Return the values of all parameters `name`, decoded as a backend decodes a form."""
     return _decode(_join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" "))
 

@@ -26,7 +26,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    name_bit,
+    name_hash_bit,
 )
 from lb.http1.parser import (
     CONDITIONAL_HEADERS,
@@ -190,7 +190,7 @@ def _parse_request_fast(
     line_end: i64 = target_end + 9
     if line_end > line_max or octets[target_end:line_end] != b" HTTP/1.1":
         return None
-    if previous is not None and _is_same_block(previous.fields.block, octets, line_end):
+    if previous is not None and _is_same_header_block(previous.fields.block, octets, line_end):
         fields = previous.fields
     else:
         fields = RequestFields(b"")
@@ -204,7 +204,7 @@ def _parse_request_fast(
     return RequestHead(raw, method, target, 1, fields, _is_normalised_path(octets, space + 1))
 
 
-def _is_same_block(block: bytes, octets: bytes, at: i64) -> bool:
+def _is_same_header_block(block: bytes, octets: bytes, at: i64) -> bool:
     """Whether the header section at offset `at` is exactly `block`."""
     end: i64 = at + len(block)
     return octets[at:end] == block and octets[end] == _CR and octets[end + 1] == _LF
@@ -236,7 +236,7 @@ def _parse_response_fast(octets: bytes, previous: ResponseHead | None) -> Respon
     line_end = _skip_chars(octets, 12, _VALUE)
     if status < 200:
         return None
-    if previous is not None and _is_same_block(previous.fields.block, octets, line_end):
+    if previous is not None and _is_same_header_block(previous.fields.block, octets, line_end):
         fields = previous.fields
     else:
         fields = ResponseFields(b"")
@@ -258,7 +258,7 @@ def _parse_header_lines(
     Parse at most `lines_max` header lines into `fields`, starting at the CRLF at offset `start`.
 
     Returns:
-        The lines to forward, the `name_bit` mask of their names, and the offset after the last
+        The lines to forward, the `name_hash_bit` mask of their names, and the offset after the last
         line's
             CRLF. The offset is 0 if a line is not plain.
     """
@@ -280,14 +280,14 @@ def _parse_header_lines(
         if left < 0 or colon == line + 2:
             return forwarded, 0, 0
         category = _OTHER
-        if _may_have_rule(name_filter, octets[line + 2], octets[line + 4], colon - line - 2):
+        if _may_be_special_header(name_filter, octets[line + 2], octets[line + 4], colon - line - 2):
             category = _header_category(octets[line + 2 : colon], is_request)
             if category == _CONDITION and isinstance(fields, RequestFields):
                 fields.conditions += octets[line:end]
             elif category != _OTHER and not _record_header(fields, category, octets, colon + 2, end):
                 return forwarded, 0, 0
         if category <= _FORWARDED_MAX:
-            names |= name_bit(octets[line + 2], colon - line - 2)
+            names |= name_hash_bit(octets[line + 2], colon - line - 2)
         else:
             if run < line:
                 forwarded += octets[run:line]
@@ -371,7 +371,7 @@ def _is_normalised_path(octets: bytes, start: i64) -> bool:
     return octets[at] == _SPACE or octets[at] == _QUERY
 
 
-def _may_have_rule(name_filter: bytes, first: i64, third: i64, length: i64) -> bool:
+def _may_be_special_header(name_filter: bytes, first: i64, third: i64, length: i64) -> bool:
     index: i64 = 32 * length + (first & 31)
     if index >= len(name_filter):
         return True

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from lb.http.client_info import ClientInfo
-from lb.http.header_policy import DROPPED_FROM_REQUEST, fold_name, is_identity_header
+from lb.http.header_policy import DROPPED_FROM_REQUEST, is_identity_header, punctuation_to_dashes
 from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
 from lb.http1.framing import LAST_CHUNK, BytesLike
 
@@ -130,7 +130,7 @@ def encode_response_head(
     Args:
         status_text: The status code and reason phrase, as received.
         fields: The response's headers.
-        framing: The result of `response_framing`.
+        framing: The result of `response_framing_line`.
         date: The Date value to add if the backend sent none (RFC 9110 6.6.1).
         payload: The part of the body that is already available.
         close: Add `Connection: close`.
@@ -148,7 +148,7 @@ def encode_head_cached(head: ResponseHead, date: bytes) -> bytes:
     Responses that the proxy serves itself reuse their head, so the result is memoised per `date`.
     """
     if head.memo_key is not date:
-        framing = response_framing(head.status, head.fields, 1, until_close=False)
+        framing = response_framing_line(head.status, head.fields, 1, until_close=False)
         head.memo = encode_response_head(head.text, head.fields, framing, date, close=False)
         head.memo_key = date
     return head.memo
@@ -172,7 +172,7 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 CHUNKED: Final = b"\r\nTransfer-Encoding: chunked"
 
 
-def response_framing(status: int, fields: ResponseFields, minor: int, until_close: bool) -> bytes:
+def response_framing_line(status: int, fields: ResponseFields, minor: int, until_close: bool) -> bytes:
     """
     Return the Content-Length or Transfer-Encoding line for a response, or b"" if it needs none.
 
@@ -201,11 +201,11 @@ def filter_request_trailers(lines: bytes, claimed: Iterable[str]) -> bytes:
     `claimed` names the headers that plugins have set or removed. Trailers with those names are
     dropped.
     """
-    dropped = {fold_name(name.encode("latin-1")) for name in claimed} | NOT_IN_TRAILERS
+    dropped = {punctuation_to_dashes(name.encode("latin-1")) for name in claimed} | NOT_IN_TRAILERS
     allowed = []
     for line in lines.splitlines(keepends=True):
         name = line.partition(b":")[0].lower()
-        plain = fold_name(name)
+        plain = punctuation_to_dashes(name)
         if b"_" not in name and plain not in dropped and not is_identity_header(plain):
             allowed.append(line)
     return b"".join(allowed)

@@ -20,7 +20,12 @@ import httptools
 
 from lb.errors import BackendError, ClientError
 from lb.http.header_lists import split_list_header
-from lb.http.header_policy import DROPPED_FROM_REQUEST, DROPPED_FROM_RESPONSE, fold_name, is_identity_header
+from lb.http.header_policy import (
+    DROPPED_FROM_REQUEST,
+    DROPPED_FROM_RESPONSE,
+    is_identity_header,
+    punctuation_to_dashes,
+)
 from lb.http.message import (
     NAME_CACHED_BYTES_MAX,
     NAMES_CACHED_MAX,
@@ -210,18 +215,18 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
         rule = _request_rule_memo.get(name) or _find_request_rule(name)
         if rule is None or not colon:
             raise ClientError(400, "malformed header field")
-        if rule is _forward_header or rule is _parse_authorization:
+        if rule is _forward_marker or rule is _parse_authorization:
             forwarded.append(line)
-        if rule is not _forward_header:
+        if rule is not _forward_marker:
             rule(fields, value.strip(b" \t"), nominated)
     if fields.chunked and fields.length >= 0:
         raise ClientError(
             400, "Content-Length and Transfer-Encoding must not both be present"
         )  # RFC 9112 6.1
     options = _apply_hop_by_hop(fields, nominated)
-    fields.forwarded = _join_forwarded(forwarded, options)
+    fields.forwarded = _join_forwarded_lines(forwarded, options)
     if fields.identity:
-        fields.identity = _join_forwarded(_identity_lines(lines), options)
+        fields.identity = _join_forwarded_lines(_identity_lines(lines), options)
     return fields
 
 
@@ -253,9 +258,9 @@ def parse_response_fields(block: bytes) -> ResponseFields:
         rule = _response_rule_memo.get(name) or _find_response_rule(name)
         if rule is None or not colon:
             raise BackendError("malformed header field")
-        if rule is not _forward_header:
+        if rule is not _forward_marker:
             rule(fields, value.strip(b" \t"), nominated)
-        if rule is _forward_header or rule in _PARSED_AND_FORWARDED:
+        if rule is _forward_marker or rule in _PARSED_AND_FORWARDED:
             forwarded.append(line)
     if fields.chunked and fields.length >= 0:
         raise BackendError("Content-Length and Transfer-Encoding must not both be present")
@@ -263,7 +268,7 @@ def parse_response_fields(block: bytes) -> ResponseFields:
     if options is None:
         raise BackendError(f"the Connection header has more than {CONNECTION_OPTIONS_MAX} options")
     fields.close, fields.persistent = b"close" in options, b"keep-alive" in options
-    fields.forwarded = _join_forwarded(forwarded, options)
+    fields.forwarded = _join_forwarded_lines(forwarded, options)
     return fields
 
 
@@ -306,7 +311,7 @@ def _split_lines(block: bytes) -> list[bytes] | None:
     return lines if len(lines) == block.count(b"\r\n") - 1 and 0 not in block else None
 
 
-def _join_forwarded(forwarded: list[bytes], nominated: set[bytes]) -> bytes:
+def _join_forwarded_lines(forwarded: list[bytes], nominated: set[bytes]) -> bytes:
     """Join lines, each preceded by CRLF, except those that Connection lists (RFC 9110 7.6.1)."""
     dropped = nominated - _NEVER_NOMINATED
     if dropped:
@@ -338,7 +343,7 @@ def _parse_request_length(fields: RequestFields, value: bytes, _: set[bytes]) ->
     fields.length = length
 
 
-def _parse_request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
+def _parse_request_transfer_encoding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if fields.chunked:
         raise ClientError(400, "more than one Transfer-Encoding")
     if value.lower() != b"chunked":
@@ -365,7 +370,7 @@ def _parse_te(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     fields.te = fields.te + b"," + value if fields.te else value  # Reduced once all are read.
 
 
-def _parse_trailer(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_trailer_header(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.trailer = fields.trailer + b", " + value if fields.trailer else value
 
 
@@ -395,7 +400,7 @@ def _parse_response_length(fields: ResponseFields, value: bytes, _: set[bytes]) 
     fields.length = length
 
 
-def _parse_response_coding(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_response_transfer_encoding(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     if fields.chunked or value.lower() != b"chunked":
         raise BackendError("unsupported Transfer-Encoding: only chunked is supported")
     fields.chunked = True
@@ -416,7 +421,7 @@ def parse_keep_alive(fields: ResponseFields, value: bytes) -> None:
         fields.keep_alive = int(match[1])
 
 
-def _parse_date(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _flag_date_header(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.has_date = True  # The line is also forwarded.
 
 
@@ -424,11 +429,11 @@ def _parse_grpc_status(fields: ResponseFields, value: bytes, _: set[bytes]) -> N
     fields.grpc_status = grpc_to_http_status(value)  # The line is also forwarded.
 
 
-def _parse_accel_redirect(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _flag_accel_redirect(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.accel_redirect = fields.accel_redirect or bool(value)  # The line is also forwarded.
 
 
-def _forward_header(fields: Any, value: bytes, _: set[bytes]) -> None:
+def _forward_marker(fields: Any, value: bytes, _: set[bytes]) -> None:
     raise AssertionError("internal error: a placeholder header handler was called")
 
 
@@ -452,8 +457,8 @@ _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
     b"host": _parse_host,
     b"max-forwards": _parse_max_forwards,
     b"te": _parse_te,
-    b"trailer": _parse_trailer,
-    b"transfer-encoding": _parse_request_coding,
+    b"trailer": _parse_trailer_header,
+    b"transfer-encoding": _parse_request_transfer_encoding,
     b"upgrade": _parse_request_upgrade,
     b"via": _parse_via,
 }
@@ -462,15 +467,15 @@ SPECIAL_REQUEST_HEADERS: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES
 _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
     b"connection": _parse_response_connection,
     b"content-length": _parse_response_length,
-    b"date": _parse_date,
+    b"date": _flag_date_header,
     b"grpc-status": _parse_grpc_status,
     b"keep-alive": _parse_response_keep_alive,
-    b"trailer": _parse_trailer,
-    b"transfer-encoding": _parse_response_coding,
+    b"trailer": _parse_trailer_header,
+    b"transfer-encoding": _parse_response_transfer_encoding,
     b"upgrade": _parse_response_upgrade,
-    b"x-accel-redirect": _parse_accel_redirect,
+    b"x-accel-redirect": _flag_accel_redirect,
 }
-_PARSED_AND_FORWARDED: Final = (_parse_date, _parse_grpc_status, _parse_accel_redirect)
+_PARSED_AND_FORWARDED: Final = (_flag_date_header, _parse_grpc_status, _flag_accel_redirect)
 # The same for responses.
 SPECIAL_RESPONSE_HEADERS: Final = DROPPED_FROM_RESPONSE | frozenset(_RESPONSE_RULES)
 
@@ -485,7 +490,7 @@ def _find_request_rule(name: bytes) -> _RequestRule | None:
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    plain = fold_name(lower)
+    plain = punctuation_to_dashes(lower)
     is_lookalike = plain != lower and (plain in SPECIAL_REQUEST_HEADERS or is_identity_header(plain))
     # Underscores are allowed in metadata keys (x-amz-meta-my_key), because those are signed.
     dropped = lower in DROPPED_FROM_REQUEST or b"_" in lower.partition(b"-meta-")[0]
@@ -494,7 +499,7 @@ def _find_request_rule(name: bytes) -> _RequestRule | None:
         if dropped or is_lookalike
         else _flag_identity_header
         if is_identity_header(lower)
-        else _forward_header
+        else _forward_marker
     )
     return _cache_rule(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
 
@@ -504,7 +509,7 @@ def _find_response_rule(name: bytes) -> _ResponseRule | None:
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    rule = _RESPONSE_RULES.get(lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_header)
+    rule = _RESPONSE_RULES.get(lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_marker)
     return _cache_rule(_response_rule_memo, name, rule)
 
 

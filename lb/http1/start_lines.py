@@ -91,11 +91,11 @@ def validate_partial_request(data: bytes, checked: int) -> None:
             raise ClientError(400, _diagnose_bad_request(data))
     elif line_end + 2 > checked:
         parse_request_line(data)
-    if _has_bare_control(data, checked):
+    if _has_nul_or_bare_newline(data, checked):
         raise ClientError(400, "bare CR, LF or NUL in the request headers")
 
 
-def _has_bare_control(data: bytes, start: int) -> bool:
+def _has_nul_or_bare_newline(data: bytes, start: int) -> bool:
     """Whether a NUL, or a CR or LF that is not part of a CRLF, occurs at or after `start`."""
     if start and data[start - 1 : start + 1] == b"\r\n":
         start += 1
@@ -116,7 +116,7 @@ def validate_partial_response(data: bytes, checked: int = 0) -> None:
     if first_cr < 0:  # Lines that all end in LF are accepted: see `convert_lf_to_crlf`.
         bare = data.find(b"\0", start) >= 0 or data.find(b"\n\n", start) >= 0
     else:
-        bare = _has_bare_control(data, start if first_cr < checked else 0)
+        bare = _has_nul_or_bare_newline(data, start if first_cr < checked else 0)
     if bare:
         raise BackendError("bare CR, LF or NUL in the response headers")
 

@@ -355,7 +355,7 @@ class Connection(Sender):
         stream = self.streams.get(stream_id)
         if stream is None:
             if not self._server or stream_id <= self._last_peer_id:
-                self._on_late_headers(stream_id)
+                self._on_closed_stream_headers(stream_id)
             else:
                 self._open_stream(stream_id, fields, ends=ends)
             return
@@ -376,7 +376,7 @@ class Connection(Sender):
         if ends and stream.local_closed:
             self._close_stream(stream, 0)
 
-    def _on_late_headers(self, stream_id: int) -> None:
+    def _on_closed_stream_headers(self, stream_id: int) -> None:
         """Handle HEADERS on a stream that is not open. The frame may have crossed a RST_STREAM."""
         if self._is_idle_stream(stream_id) or (
             stream_id not in self._closed_streams and len(self._closed_streams) < CLOSED_STREAMS_MAX

@@ -64,7 +64,7 @@ _STATIC_NAMES: Final = {name: number for number, (name, _) in reversed(list(enum
 _names: set[bytes] = {name for name, _ in _STATIC if name}
 
 
-def _validate_name(name: bytes) -> bool:
+def _is_valid_name(name: bytes) -> bool:
     """Return whether `name` is a valid field name, and cache it if so."""
     if _NAME.fullmatch(name) is None:
         return False
@@ -237,7 +237,7 @@ class Decoder:
             text = _decode_string(data, at)[0]
             state.work += size // 4
         if state.expects == _NAME_STRING:
-            state.name = text if text is None or text in _names or _validate_name(text) else b""
+            state.name = text if text is None or text in _names or _is_valid_name(text) else b""
             state.expects = _VALUE_STRING
             return start + size
         name, state.name, state.expects = state.name, b"", _FIELD
@@ -312,7 +312,7 @@ class Decoder:
             name = self._lookup_field(number)[0]
         else:
             name, at = _decode_string(block, at)
-            if name not in _names and not _validate_name(name):
+            if name not in _names and not _is_valid_name(name):
                 name = b""
         value, at = _decode_string(block, at)
         field = (name, value) if name else INVALID_FIELD

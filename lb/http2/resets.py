@@ -40,7 +40,7 @@ class ResetCounter:
             limit = min(limit, max(2 * streams_max, RESETS_MIN))
         return limit - self.count
 
-    def lower_limit(self) -> int:
+    def limit_after_goaway(self) -> int:
         """Return the limit to use after a GOAWAY with an error, or 0 if there were few resets."""
         # A quarter, because the backend may have objected early in a burst.
         return max(RESETS_MIN, self.count // 4) if self.count >= RESETS_MIN else 0

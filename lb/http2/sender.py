@@ -33,7 +33,7 @@ class H2ClosedError(Exception):
     """The stream or connection no longer accepts frames. An event gives the reason."""
 
 
-def size_in_memory(fields: Sequence[Field]) -> int:
+def headers_memory_size(fields: Sequence[Field]) -> int:
     """Return about how many bytes of memory decoded headers occupy."""
     return sum([len(name) + len(value) + 2 * OBJECT_BYTES for name, value in fields])
 
@@ -175,7 +175,7 @@ class Sender:
         stream.end_queued = True
         if stream.queued:
             stream.trailers = list(fields)
-            self._account_memory(stream, size_in_memory(stream.trailers))
+            self._account_memory(stream, headers_memory_size(stream.trailers))
         else:
             self._send_headers(stream, fields, ends=True)
 
@@ -249,7 +249,7 @@ class Sender:
                 frame_type, flags = CONTINUATION, 0
         if ends:
             stream.end_queued = True
-            self._close_local(stream)
+            self._half_close_local(stream)
 
     def _send_queued_data(self, stream: Stream) -> None:
         """Send one DATA frame, as large as the stream and connection windows allow."""
@@ -291,9 +291,9 @@ class Sender:
         if ends and stream.trailers is not None:
             self._send_headers(stream, stream.trailers, ends=True)
         elif ends:
-            self._close_local(stream)
+            self._half_close_local(stream)
 
-    def _close_local(self, stream: Stream) -> None:
+    def _half_close_local(self, stream: Stream) -> None:
         stream.local_closed = True
         if stream.remote_closed:
             self._close_stream(stream, 0)
@@ -453,7 +453,7 @@ class Sender:
             self._budget.remaining += self._charged - charged
             self._charged = charged
 
-    def release_budget(self) -> None:
+    def close_and_refund(self) -> None:
         """Close, and return all window growth to the worker's budget."""
         self._closed = True
         self._budget.remaining += self._charged

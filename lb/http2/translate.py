@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from lb.errors import BackendError, ClientError
-from lb.http.header_policy import fold_name, is_identity_header
+from lb.http.header_policy import is_identity_header, punctuation_to_dashes
 from lb.http.local_reply import REASONS
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.target import HOST
@@ -148,12 +148,12 @@ def underscore_headers(head: RequestHead, others: Fields, claimed: Iterable[str]
     found = _UNDERSCORED.findall(head.fields.block)
     if not found:
         return []
-    reserved = {fold_name(name.encode("latin-1")) for name in claimed}
-    reserved.update(SPECIAL_REQUEST_HEADERS, (fold_name(name) for name, _ in others))
+    reserved = {punctuation_to_dashes(name.encode("latin-1")) for name in claimed}
+    reserved.update(SPECIAL_REQUEST_HEADERS, (punctuation_to_dashes(name) for name, _ in others))
     return [
         (name.lower(), value.strip(b" \t"))
         for name, value in found
-        if (plain := fold_name(name.lower())) not in reserved and not is_identity_header(plain)
+        if (plain := punctuation_to_dashes(name.lower())) not in reserved and not is_identity_header(plain)
     ]
 
 

@@ -93,12 +93,12 @@ HEARTBEAT_INTERVAL_S = 1.0  # Seconds between two `beat`s.
 _FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
 
 
-def make_channel() -> tuple[socket.socket, socket.socket]:
+def make_channel_sockets() -> tuple[socket.socket, socket.socket]:
     """Create a channel's socket pair: the supervisor's end and the child's end."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def make_stream() -> tuple[socket.socket, socket.socket]:
+def make_stream_sockets() -> tuple[socket.socket, socket.socket]:
     """Create a stream's socket pair: the controller's end and the worker's end."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
 
@@ -377,7 +377,7 @@ async def open_stream(
     on_end: Callable[[FrameStream], None] | None = None,
 ) -> FrameStream:
     """
-    Wrap one socket from `make_stream` in a FrameStream, which takes ownership of it.
+    Wrap one socket from `make_stream_sockets` in a FrameStream, which takes ownership of it.
 
     Frames may arrive before this function returns, so both callbacks receive the stream.
     """

@@ -239,14 +239,14 @@ class SnapshotBuilder:
             and last.forced == forced
             and last.discovered_tls == upstream.tls.discovered
             and last.admins is sources.admins
-            and _resolutions(last.names, sources) == last.resolutions
+            and _dns_results(last.names, sources) == last.resolutions
         ):
             return last
         rows = backend_rows(name, upstream, entry)
         if forced:
             rows = [_apply_forced_state(row, forced.get(row.key)) for row in rows]
         names = tuple({row.address: None for row in rows if needs_resolving(row.address)})
-        resolutions = _resolutions(names, sources)
+        resolutions = _dns_results(names, sources)
         # If one backend among thousands changed, re-encode only its part.
         known = last is not None and (last.names, last.resolutions) == (names, resolutions)
         reusable = last if known and last and last.admins is sources.admins else None
@@ -257,7 +257,7 @@ class SnapshotBuilder:
         )
 
 
-def _resolutions(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
+def _dns_results(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
     return tuple((sources.resolved.get(each), sources.weights.get(each)) for each in names)
 
 

@@ -46,7 +46,7 @@ class BackendRow(NamedTuple):
     discovered_tls: bool = False  # The upstream's `tls.discovered`.
 
 
-def is_service(address: str) -> bool:
+def is_service_address(address: str) -> bool:
     """Whether an address names a service, whose endpoints have their own ports."""
     return address.startswith((SRV, KUBERNETES))
 
@@ -54,7 +54,7 @@ def is_service(address: str) -> bool:
 @lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def needs_resolving(address: str) -> bool:
     """Whether a backend's address must be resolved before connecting."""
-    if is_service(address):
+    if is_service_address(address):
         return True
     address = address.removeprefix(HTTPS)
     if address.startswith(("unix:", "[")):
@@ -74,7 +74,7 @@ def endpoints_of(address: str, resolved: Resolved, discovered_tls: bool = False)
     if not needs_resolving(address):
         return (address,)
     endpoints = resolved.get(address, ())
-    if discovered_tls and is_service(address):
+    if discovered_tls and is_service_address(address):
         return tuple(HTTPS + each for each in endpoints)
     return endpoints
 
@@ -91,19 +91,19 @@ def allowed_endpoints(row: BackendRow, resolved: Resolved, admins: Container[str
     )
 
 
-class DeniedEndpoints(NamedTuple):
+class EndpointDenial(NamedTuple):
     """Why some of a backend's endpoints are not used, and whether that applies to all of them."""
 
     reason: str
     all: bool
 
 
-NONE_DENIED: Final = DeniedEndpoints("", all=False)
+NONE_DENIED: Final = EndpointDenial("", all=False)
 
 
-def denied_endpoints(
+def explain_endpoint_denial(
     entry: UpstreamEntry | None, backend: BackendEntry, resolved: Resolved, admins: Container[str]
-) -> DeniedEndpoints:
+) -> EndpointDenial:
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
     declared = entry.view.said.get(backend.key) if entry is not None and entry.view else None
     row = make_backend_row(backend.key, backend, declared)
@@ -115,7 +115,7 @@ def denied_endpoints(
     reason = "outside the networks allowed for the token that registered it"
     if one in admins:
         reason = "an admin API address, which is allowed as a backend only in a config file"
-    return DeniedEndpoints(f"not used: {one} is {reason}", all=not allowed)
+    return EndpointDenial(f"not used: {one} is {reason}", all=not allowed)
 
 
 @lru_cache(maxsize=ADDRESS_CACHE_SIZE)

@@ -118,7 +118,7 @@ class SharedTable:
             check, number = _read(self._view, offset)
             if check == number * tag and number:
                 return number  # type: ignore[no-any-return]
-        tag, bucket = self._digest(key)
+        tag, bucket = self._tag_and_bucket(key)
         offset, number = self._find(tag, bucket)
         if offset >= 0:
             self._cache_slot(key, tag, offset)
@@ -135,14 +135,14 @@ class SharedTable:
             if check == number * tag and number:
                 self._view[slot] = _write(value * tag, value)
                 return
-        tag, bucket = self._digest(key)
+        tag, bucket = self._tag_and_bucket(key)
         offset, _ = self._find(tag, bucket)
         if offset < 0:
             offset = self._victim_slot(bucket)
         slot = self._cache_slot(key, tag, offset)
         self._view[slot] = _write(value * tag, value)
 
-    def _digest(self, key: bytes) -> tuple[float, int]:
+    def _tag_and_bucket(self, key: bytes) -> tuple[float, int]:
         """Return a key's tag and the offset of its bucket."""
         hasher = self._hasher.copy()
         hasher.update(key)

@@ -224,11 +224,13 @@ def _build_route(name: str, route: schema.Route, path: str | None, config: schem
 
 
 def _apply_split(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
-    shares = runtime_shares(route.name, split, config)
+    shares = runtime_split_shares(route.name, split, config)
     return replace(route, upstream=None, split=shares) if shares else route
 
 
-def runtime_shares(route: str, split: Split | None, config: schema.Config) -> tuple[tuple[str, float], ...]:
+def runtime_split_shares(
+    route: str, split: Split | None, config: schema.Config
+) -> tuple[tuple[str, float], ...]:
     """Return the shares of a route's runtime traffic split, or () if this config cannot apply it."""
     if split is None or config.route[route].respond or not all(n in config.upstream for n, _ in split.shares):
         return ()

@@ -136,7 +136,7 @@ class AdmissionQueue(Generic[EntryT]):
         return entry
 
 
-class TrustedClients(Generic[EntryT]):
+class RecentlyAuthenticated(Generic[EntryT]):
     """Remembers up to `capacity` clients that have authenticated within the last `ttl_s` seconds."""
 
     def __init__(self, capacity: int, ttl_s: float) -> None:

@@ -69,7 +69,7 @@ from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.null_client import NULL_CLIENT, AbsentClient
+from lb.proxy.clients.null_client import NULL_CLIENT, BackgroundClient
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
@@ -305,7 +305,7 @@ class Exchange(FilterExchange):
             if self.request_filter is None and not fields.chunked:  # Otherwise early data could end it.
                 self._client.deliver_early_body()
             self._pick_endpoint(now)
-        elif body.is_collected(self.started):
+        elif body.is_done_buffering(self.started):
             self._send_collected_body(body)
         else:
             self._client.resume_reading()  # Reading may have been paused for an async plugin hook.
@@ -333,7 +333,7 @@ class Exchange(FilterExchange):
         if end_stream and self._outgoing_head.fields.trailer and (trailers := self._client.trailers):
             body.trailers = filter_request_trailers(trailers, self.plugin_headers)
         if body.collecting:
-            if self._counted_active and body.is_collected(self.started):
+            if self._counted_active and body.is_done_buffering(self.started):
                 self._send_collected_body(body)
         elif self._backend is not None:
             body.forward(payload, self._backend)
@@ -363,7 +363,7 @@ class Exchange(FilterExchange):
         if body is None or not body.collecting:
             if not self.bytes_in:
                 self._send_continue()
-        elif self._continue_sent and not self.bytes_in and not body.is_collected(self.started):
+        elif self._continue_sent and not self.bytes_in and not body.is_done_buffering(self.started):
             self._client.watch_body_pause()  # The client has just been sent 100 Continue.
         else:
             self._send_collected_body(body)
@@ -421,7 +421,7 @@ class Exchange(FilterExchange):
         if body is None or not body.collecting:
             if self._backend is not None:
                 self.resume_request()
-        elif body.is_collected(self.started):
+        elif body.is_done_buffering(self.started):
             self._send_collected_body(body)
         else:
             self._client.resume_reading()
@@ -595,7 +595,7 @@ class Exchange(FilterExchange):
 
     def _intercept_accel_redirect(self, head: ResponseHead) -> None:
         """Insert the filter that replaces this response, unless a proxy in front is to do that."""
-        if isinstance(self._client, AbsentClient):
+        if isinstance(self._client, BackgroundClient):
             return  # A background fetch has no client for the file.
         redirects = self._route.accel_redirects
         if redirects.enabled or not self.client_info.trusted:
@@ -689,7 +689,7 @@ class Exchange(FilterExchange):
         if not is_deadline_missed(outcome, now - self._attempt_started, timeout):
             return False
         path = self.target.partition(b"?")[0]
-        return self._upstream.missed_deadlines.is_miss_excused(
+        return self._upstream.missed_deadlines.record_miss_is_excused(
             endpoint.id, path, timeout, now, outcome=outcome
         )
 
@@ -1167,11 +1167,11 @@ class Exchange(FilterExchange):
 
     def backend_keys(self) -> tuple[str, ...]:
         """Return the keys of the backends that can currently take the request."""
-        return () if self.upstream is None else self.upstream.usable_keys()
+        return () if self.upstream is None else self.upstream.usable_backend_keys()
 
     def endpoint_names(self) -> tuple[str, ...]:
         """Return the names of the endpoints that can currently take the request."""
-        return () if self.upstream is None else self.upstream.usable_names()
+        return () if self.upstream is None else self.upstream.usable_endpoint_names()
 
     @property
     def is_queued(self) -> bool:
@@ -1203,7 +1203,7 @@ class Exchange(FilterExchange):
             self.client_info = self.client_info.with_original_host(original_host)
 
     def fork(self, head: RequestHead) -> FilterExchange:
-        client = self._absent_client()
+        client = self._background_client()
         fork = BackgroundExchange(
             self.worker, self._route, self.upstream, client, self.client_info, head, monotonic()
         )
@@ -1216,18 +1216,18 @@ class Exchange(FilterExchange):
             self.start(self._key, self._preferred, self.excluded, monotonic())
 
     def detach_client(self) -> None:
-        self._client = self._absent_client()
+        self._client = self._background_client()
         for stage in self.filters[1:]:
             stage.close()
         self.set_filters(self.filters[0])
 
-    def _absent_client(self) -> AbsentClient:
+    def _background_client(self) -> BackgroundClient:
         client, upstream = self._client, self.upstream
         version = "off" if upstream is None else upstream.policy.proxy_protocol
         headers = (
             {} if version == "off" else {version: client.proxy_header(version, self.client_info.address)}
         )
-        return AbsentClient(client.listener, headers)
+        return BackgroundClient(client.listener, headers)
 
     def replace_body(self, data: bytes) -> None:
         """Replace the entire request body with `data`."""

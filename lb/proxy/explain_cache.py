@@ -7,7 +7,7 @@ from time import monotonic
 from lb.errors import ClientError
 from lb.http.client_info import direct_client, forwarded_client
 from lb.http1.parser import parse_request_head
-from lb.proxy.clients.null_client import AbsentClient
+from lb.proxy.clients.null_client import BackgroundClient
 from lb.proxy.exchange import BackgroundExchange
 from lb.proxy.live_config import LiveConfig
 from lb.proxy.plugins.hooks import replay_request_changes
@@ -25,9 +25,9 @@ def explain_cache(worker: WorkerState, config: LiveConfig, query: JsonDict) -> J
     try:
         result = _look_up(worker, config, query)
     except ClientError as error:
-        result = _unknown(f"the request is invalid: {error.message}")
+        result = _unknown_result(f"the request is invalid: {error.message}")
     except ValueError as error:
-        result = _unknown(f"the request is invalid: {error}")
+        result = _unknown_result(f"the request is invalid: {error}")
     return {"upstream": query["upstream"], **result}
 
 
@@ -35,12 +35,12 @@ def _look_up(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDi
     name: str = query["upstream"]
     found, upstream = config.find_route(query["listener"], query["route"]), config.upstreams.get(name)
     if found is None or upstream is None:
-        return _unknown("the worker has a different config")
+        return _unknown_result("the worker has a different config")
     listener, route = found
     context = config.route_context(listener.name, route, name)
     view = config.cache_view(route, name, context.chain)
     if view is None:
-        return _unknown("the worker has a different config")
+        return _unknown_result("the worker has a different config")
     first, *lines = query["head"].split("\n")
     if not all(lines) or "\r" in query["head"]:
         raise ValueError("a header contains a line break")
@@ -52,7 +52,7 @@ def _look_up(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDi
         head.fields.trust_identity_headers()
         info = forwarded_client(head.fields.block, info, trust)
     now = monotonic()
-    exchange = BackgroundExchange(worker, context, upstream, AbsentClient(listener, {}), info, head, now)
+    exchange = BackgroundExchange(worker, context, upstream, BackgroundClient(listener, {}), info, head, now)
     exchange.claimed = ()
     if context.chain is not None:
         changes = query["changes"] or {"headers": {}, "target": "", "host": ""}
@@ -62,5 +62,5 @@ def _look_up(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDi
     return view.explain(exchange, now)
 
 
-def _unknown(detail: str) -> JsonDict:
+def _unknown_result(detail: str) -> JsonDict:
     return {"result": "unknown", "detail": detail, "entry": None, "reason": ""}

@@ -136,7 +136,7 @@ class Listeners:
         # If no worker takes over, waiting for idle connections would only prolong the outage.
         idle = seconds if has_successor else min(seconds, IDLE_GRACE_S)
         await self._wait_for_clients(seconds, idle)
-        await self.abort_remaining("node.drain_timeout expired")
+        await self.abort_all_clients("node.drain_timeout expired")
 
     def start_closing_clients(self, seconds: float) -> None:
         """Keep accepting, but close client connections gracefully over the next `seconds`."""
@@ -144,7 +144,7 @@ class Listeners:
         if seconds:
             self._spawn(self._wait_for_clients(seconds, seconds, inf))
 
-    async def abort_remaining(self, reason: str) -> None:
+    async def abort_all_clients(self, reason: str) -> None:
         """
         Return 503 with `reason` for unanswered requests, then abort all connections.
 
@@ -216,7 +216,7 @@ class Listeners:
         for queue, since in tuple(self._throttled_since.items()):
             _, sock = self._servers[queue]
             listener = self._server.listener_name(queue[0])
-            capacity = self._server.free_connections(queue[0]) - self._pending[listener]
+            capacity = self._server.free_connection_slots(queue[0]) - self._pending[listener]
             if capacity > 0:
                 # Move this queue to the end, for fairness between queues.
                 del self._throttled_since[queue]
@@ -245,7 +245,7 @@ class Listeners:
             if not wanted:
                 continue
             since = self._backlog_since[listener] = before.get(listener, now)
-            wanted -= max(0, server.free_connections(queue[0]))
+            wanted -= max(0, server.free_connection_slots(queue[0]))
             if wanted <= 0 or now - since < BACKLOG_WAIT_S * EVICT_AFTER_FRACTION:
                 continue
             if evict_idle_connections(server.worker.deadlines.watched, listener, wanted):
@@ -276,16 +276,16 @@ class Listeners:
             except OSError:  # Out of descriptors, or the client disconnected in the backlog.
                 return False
             self._pending[listener] += 1
-            self._spawn(self._attach_pending(address, listener, accepted))
+            self._spawn(self._serve_pending_socket(address, listener, accepted))
         return False
 
-    async def _attach_pending(self, address: str, listener: str, accepted: socket.socket) -> None:
+    async def _serve_pending_socket(self, address: str, listener: str, accepted: socket.socket) -> None:
         try:
-            await self._attach_socket(address, accepted)
+            await self._serve_accepted_socket(address, accepted)
         finally:
             self._pending[listener] -= 1
 
-    async def _attach_socket(self, address: str, accepted: socket.socket) -> None:
+    async def _serve_accepted_socket(self, address: str, accepted: socket.socket) -> None:
         accepted.setblocking(False)
         with suppress(OSError):  # The client disconnected while in the backlog.
             await self._loop.connect_accepted_socket(  # type: ignore[type-var]
@@ -331,7 +331,7 @@ class Listeners:
             with suppress(OSError):  # The backlog is empty, or descriptors have run out.
                 while len(rest) < BACKLOG:
                     rest.append(sock.accept()[0])
-            await asyncio.gather(*(self._attach_socket(address, accepted) for accepted in rest))
+            await asyncio.gather(*(self._serve_accepted_socket(address, accepted) for accepted in rest))
             if single_pass or not rest:
                 return
 

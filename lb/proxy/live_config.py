@@ -278,9 +278,9 @@ class LiveConfig:
         """Discard cached routing results, because their metrics or plugin chains have changed."""
         self._route_contexts.clear()
         self.route_cache.clear()
-        self.direct_routes = dict(self._find_direct_routes())
+        self.direct_routes = dict(self._find_constant_routes())
 
-    def _find_direct_routes(self) -> Iterator[tuple[str, ResolvedRoute]]:
+    def _find_constant_routes(self) -> Iterator[tuple[str, ResolvedRoute]]:
         for listener in self._listeners.values():
             match = self.router.constant_match(listener.name)
             if match is None or match.kind is not MatchKind.FORWARD:
@@ -351,11 +351,11 @@ class LiveConfig:
         connected = (each.peer for each in self._clients)
         return b"[]" if self._log is None else self._log.top_clients_json(self._wall_time(), connected)
 
-    def abort_backend_requests(self, upstream: str, key: str) -> None:
+    def schedule_backend_abort(self, upstream: str, key: str) -> None:
         """Abort the in-flight requests of a removed backend, at the next tick."""
         for each in (self.upstreams.get(upstream), *self.removed_upstreams):
             if each is not None and each.name == upstream:
-                each.abort_backend_requests(key)
+                each.schedule_backend_abort(key)
 
     def reopen_logs(self) -> None:
         """Reopen the access log, for log rotation."""
@@ -399,7 +399,7 @@ class LiveConfig:
             self._worker.meters.set_live_owners(self._labels_in_use(), now)
             self._sweeping = True
         if self._sweeping:
-            self._sweeping = self._worker.meters.sweep(now)
+            self._sweeping = self._worker.meters.free_expired_series(now)
 
     def _upstreams_due(self) -> Sequence[LiveUpstream]:
         """

@@ -47,7 +47,7 @@ class FdBudget:
 
     def __init__(self) -> None:
         self.read_limit: Callable[[], int] = _fd_soft_limit  # The limit can change at run time.
-        self.probe_fd: Callable[[], int] = _probe_fd
+        self.probe_fd: Callable[[], int] = _fd_probe_errno
         self.limit = self.read_limit()
         self.reserved = 0
         self.capacity = 0
@@ -119,7 +119,7 @@ def _fd_soft_limit() -> int:
         return 1024
 
 
-def _probe_fd() -> int:
+def _fd_probe_errno() -> int:
     """Try to open a descriptor. Return 0 on success, or the errno."""
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))

@@ -75,7 +75,7 @@ class RecentRequests:
         failed: Counter[str] = Counter()
         start = bisect_left(self._batches, now - RATE_WINDOW_S, key=lambda batch: _end_time(batch[-1]))
         for each in chain.from_iterable(islice(self._batches, start, None)):
-            client, error = _client_and_error(each)
+            client, error = _client_and_is_error(each)
             requests[client] += 1
             failed[client] += error
         seconds = RATE_WINDOW_S
@@ -96,7 +96,7 @@ class RecentRequests:
         return orjson.dumps([{"client": name, **row} for name, row in top.items()])
 
 
-def _client_and_error(entry: bytes | Record) -> tuple[str, bool]:
+def _client_and_is_error(entry: bytes | Record) -> tuple[str, bool]:
     """Return the client's address, and whether the status was 400 or above."""
     if not isinstance(entry, bytes):
         return entry.client_address, entry.status >= ERROR_STATUS

@@ -168,9 +168,9 @@ class ProxyServer(Http2Server):
         `pending` is the number of connections that its listener has accepted but not yet counted.
         """
         batch = SERVERS_PER_QUEUE * len(self._listener_of(address).addresses)
-        return self.fd_budget.has_headroom and self.free_connections(address) - pending > 2 * batch
+        return self.fd_budget.has_headroom and self.free_connection_slots(address) - pending > 2 * batch
 
-    def free_connections(self, address: str) -> int:
+    def free_connection_slots(self, address: str) -> int:
         """Return how many more connections `address` can accept. The result may be negative."""
         listener = self._listener_of(address)
         limit = self._worker_share(listener.limits.connections)
@@ -248,9 +248,11 @@ class ProxyServer(Http2Server):
             client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
             _start_exchange(exchange, context.chain, key, None)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
-            self._open_by_route(client, head, started, route_key)
+            self._route_and_open_exchange(client, head, started, route_key)
 
-    def _open_by_route(self, client: Client, head: RequestHead, started: float, route_key: RouteKey) -> None:
+    def _route_and_open_exchange(
+        self, client: Client, head: RequestHead, started: float, route_key: RouteKey
+    ) -> None:
         method, path = head.method, head.target
         if path[:1] != b"/" and path != b"*":
             authority, path = split_absolute_target(path)
@@ -285,7 +287,7 @@ class ProxyServer(Http2Server):
             key = self._hash_key(source, info, path, fields) if source else b""
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
-        if reply is None and not values.used:
+        if reply is None and not values.was_queried:
             self.config.cache_route(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
         _start_exchange(exchange, chain, key, reply)

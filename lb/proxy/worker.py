@@ -71,7 +71,7 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._stop_now = asyncio.Event()
         self._supervisor = SupervisorLink(
-            fd, self._on_message, self._on_supervisor_exit, self._pop_ready_probed, self._export_loop_lag
+            fd, self._on_message, self._on_supervisor_exit, self._take_probed_flag, self._export_loop_lag
         )
         while self._shutdown_drain_s is None:
             message, fds = await self._inbox.get()
@@ -97,7 +97,7 @@ class Worker:
             draining.result()
         else:
             draining.cancel()
-            await self._listeners.abort_remaining("immediate shutdown was requested")
+            await self._listeners.abort_all_clients("immediate shutdown was requested")
 
     # Commands from the supervisor.
 
@@ -124,8 +124,8 @@ class Worker:
             "link": self._connect_controller,
             "settings": self._apply_settings,
             "unready": self._fail_readiness,
-            "drain": self._start_drain,
-            "stop": self._stop,
+            "drain": self._request_drain,
+            "stop": self._request_immediate_stop,
             "reopen": self._reopen_logs,
             "edition": self._load_snapshot,
             "tend": self._do_nothing,
@@ -150,10 +150,10 @@ class Worker:
             self._server.ready = False
             self._listeners.start_closing_clients(message["grace"])
 
-    async def _start_drain(self, message: Message, _: list[int]) -> None:
+    async def _request_drain(self, message: Message, _: list[int]) -> None:
         self._shutdown_drain_s, self._has_successor = message["seconds"], message["followed"]
 
-    async def _stop(self, _: Message, __: list[int]) -> None:
+    async def _request_immediate_stop(self, _: Message, __: list[int]) -> None:
         self._shutdown_drain_s = 0.0
 
     async def _reopen_logs(self, _: Message, __: list[int]) -> None:
@@ -164,7 +164,7 @@ class Worker:
     async def _do_nothing(self, _: Message, __: list[int]) -> None:
         """Handle "tend", which only wakes the main loop so that it runs `_reconcile_queues`."""
 
-    def _pop_ready_probed(self) -> bool:
+    def _take_probed_flag(self) -> bool:
         if self._server is None:
             return False
         probed, self._server.ready_probed = self._server.ready_probed, False
@@ -200,7 +200,7 @@ class Worker:
 
     # Accept queues.
 
-    def _accept_queues(self) -> set[AcceptQueue]:
+    def _all_accept_queues(self) -> set[AcceptQueue]:
         return self._open_queues | self._pending_sockets.keys()
 
     async def _receive_sockets(self, message: Message, fds: list[int]) -> None:
@@ -211,12 +211,12 @@ class Worker:
             self._pending_sockets[address, slot] = socket.socket(fileno=fd)
 
     async def _return_borrowed_sockets(self, message: Message, _: list[int]) -> None:
-        borrowed = {queue for queue in self._accept_queues() if queue[1] == message["slot"]}
+        borrowed = {queue for queue in self._all_accept_queues() if queue[1] == message["slot"]}
         self._close_queues(borrowed, permanent=False)
 
     async def _remove_addresses(self, message: Message, _: list[int]) -> None:
         inherited, slots = message["given"], message["slots"]
-        removed = {queue for queue in self._accept_queues() if queue[0] in message["addresses"]}
+        removed = {queue for queue in self._all_accept_queues() if queue[0] in message["addresses"]}
         if slots is not None:
             removed = {queue for queue in removed if queue[1] in slots}
         # Sockets from the service manager (socket activation) outlive this process and may be used
@@ -315,7 +315,7 @@ class Worker:
                 self._install_snapshot(self._assembly.commit(frame.fields["number"]))
             case "cut":
                 assert self._server is not None, "internal error: the worker is not initialized"
-                self._server.config.abort_backend_requests(**frame.fields)
+                self._server.config.schedule_backend_abort(**frame.fields)
             case "exchanges" | "clients":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"

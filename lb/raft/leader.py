@@ -101,7 +101,7 @@ class Leader:
         return active >= quorum_size(voters)
 
     def _send_heartbeats(self) -> None:
-        round_id = self.reads.open_round
+        round_id = self.reads.open_round_id
         ctx = encode_ctx_id(round_id) if round_id else b""
         for peer, progress in self.peers.items():
             # Cap at the match index: the follower adopts this value without a log consistency
@@ -243,7 +243,7 @@ class Leader:
         if self.reads.has_queued and self.has_committed_in_term:
             self.reads.begin_round(self._state.commit)
             self.confirm_reads()
-            if self.reads.open_round:
+            if self.reads.open_round_id:
                 self._send_heartbeats()
         for peer, progress in self.peers.items():
             if progress.needs_flush:
@@ -387,7 +387,7 @@ class Leader:
         progress.needs_flush = True
         self._update_catch_up_round(progress)
         self.advance_commit()
-        self._finish_transfer(message.frm)
+        self._send_timeout_now_if_ready(message.frm)
         return None
 
     def _update_catch_up_round(self, progress: Progress) -> None:
@@ -476,10 +476,10 @@ class Leader:
             self.transferee = to
             self._transfer_deadline = state.ticks + self._config.election_ticks
             self.peers[to].force_send = self.peers[to].needs_flush = True
-            self._finish_transfer(to)
+            self._send_timeout_now_if_ready(to)
         return None
 
-    def _finish_transfer(self, peer: int) -> None:
+    def _send_timeout_now_if_ready(self, peer: int) -> None:
         """Send TimeoutNow if `peer` is the transfer target and its log has caught up."""
         if peer == self.transferee and self.peers[peer].match == self._state.log.last:
             self._state.send(MessageType.TIMEOUT_NOW, peer)

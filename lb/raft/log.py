@@ -249,7 +249,7 @@ class MemoryLog:
         start = self._offset_of(lo)
         return limit_size(self._entries[start : start + hi - lo], max_bytes)
 
-    def trailing_start_index(self, index: int, count: int, max_bytes: int) -> int:
+    def retained_tail_start(self, index: int, count: int, max_bytes: int) -> int:
         """
         Return the lowest i for which the entries in (i, index] fit in `count` and `max_bytes`.
         """
@@ -294,7 +294,7 @@ class MemoryLog:
         self._snapshot = snapshot
 
     def compact(self, index: int) -> None:
-        """Discard entries up to `index`, which the snapshot must cover. See `Node.compact`."""
+        """Discard entries up to `index`, which the snapshot must cover. See `Node.prepare_compaction`."""
         assert index <= self._snapshot.meta.index, (
             "internal error: only entries in a snapshot can be compacted"
         )

@@ -348,7 +348,7 @@ class Node:
         self._applying_index = page[-1].index
         return tuple(page)
 
-    def compact(self, index: int) -> int:
+    def prepare_compaction(self, index: int) -> int:
         """
         Return the index, at most `index`, up to which the driver may now discard the log.
 
@@ -376,7 +376,11 @@ class Node:
         if message.term < self.term:
             return self._reject_stale_term(message)
         if message.term > self.term:
-            if message.type in VOTE_REQUESTS and self._in_lease() and message.ctx != TRANSFER:
+            if (
+                message.type in VOTE_REQUESTS
+                and self._has_recent_leader_contact()
+                and message.ctx != TRANSFER
+            ):
                 return DropReason.IN_LEASE
             if not self._is_future_term_pre_vote(message):
                 leader = message.frm if message.type in LEADER_MESSAGES else NO_MEMBER
@@ -396,7 +400,7 @@ class Node:
         elif message.type in CALL_REPLIES:
             reason = self._step_call_reply(message)
         else:
-            reason = self._step_request(message)
+            reason = self._step_non_leader_request(message)
         return reason
 
     def _is_future_term_pre_vote(self, message: Message) -> bool:
@@ -405,7 +409,7 @@ class Node:
             message.type is MessageType.PRE_VOTE_REPLY and not message.reject
         )
 
-    def _in_lease(self) -> bool:
+    def _has_recent_leader_contact(self) -> bool:
         """Whether the leader was heard from recently, in which case vote requests are ignored."""
         if not self.config.check_quorum or self.leader == NO_MEMBER:
             return False
@@ -457,7 +461,7 @@ class Node:
 
     def _handle_commit_advance(self) -> None:
         """Act on a new commit index, such as a committed removal, and run `check_invariants`."""
-        self._calls.release_committed(self.commit)
+        self._calls.untrack_committed(self.commit)
         members = self.state.members
         removed = self.id not in members.active.voters and members.last_change_index <= self.commit
         if self._leadership is not None and removed:
@@ -594,7 +598,7 @@ class Node:
             self._calls.record_position(ctx, message.log_index, message.log_term)
         return None
 
-    def _step_request(self, message: Message) -> DropReason | None:
+    def _step_non_leader_request(self, message: Message) -> DropReason | None:
         """Start an election on TimeoutNow, and reject requests that only a leader can serve."""
         if message.type is MessageType.TIMEOUT_NOW:
             if not self.is_promotable:

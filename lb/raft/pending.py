@@ -111,7 +111,7 @@ class PendingCalls:
         self._positions.append(position)
         self._pending.append(position)
 
-    def release_committed(self, commit: int) -> None:
+    def untrack_committed(self, commit: int) -> None:
         """Stop tracking proposals up to `commit`. Applying the entries reveals their outcome."""
         while self._pending and self._pending[0].index <= commit:
             self._pending.popleft()

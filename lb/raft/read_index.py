@@ -49,7 +49,7 @@ class ReadIndexQueue:
         return bool(self._queued)
 
     @property
-    def open_round(self) -> int:
+    def open_round_id(self) -> int:
         """The round number that heartbeats must carry, or 0 if no round is open."""
         return self._last_round if self._rounds else 0
 

@@ -46,7 +46,7 @@ from lb.registry.commands import (
     required_level,
 )
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
-from lb.registry.members import apply_member_change, encode_member, find_member, member_change_stamp
+from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
 from lb.registry.purges import PurgeCache
 from lb.registry.restore import restorable_parts
@@ -146,7 +146,7 @@ __all__ = [
     "command_to_dict",
     "decode_command",
     "encode_command",
-    "encode_member",
+    "encode_member_context",
     "find_member",
     "from_dict",
     "member_change_stamp",

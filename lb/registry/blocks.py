@@ -33,7 +33,7 @@ def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Re
     """Apply a `BlockClient` command and discard expired blocks."""
     client, duration = command.client, command.lasts
     active = {name: each for name, each in registry.blocks.items() if each.until > command.at}
-    if refusal := check_block(client, duration) or _check_against_active(active, client, duration):
+    if refusal := check_block(client, duration) or _check_against_active_blocks(active, client, duration):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     revision = registry.revision + 1
     active.pop(client, None)
@@ -55,7 +55,7 @@ def check_block(client: str, duration: float) -> Refusal | None:
     return None
 
 
-def _check_against_active(active: dict[str, Block], client: str, duration: float) -> Refusal | None:
+def _check_against_active_blocks(active: dict[str, Block], client: str, duration: float) -> Refusal | None:
     if not duration and client not in active:
         return Refusal(
             RefusalCode.NOT_FOUND,

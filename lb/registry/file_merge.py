@@ -66,23 +66,23 @@ def merge_file(view: AppliedConfig | None, previous: FileBackends | None, update
     """Merge a file's change into the view, using the rules in the module docstring."""
     backends = update.backends
     if view is None:
-        return replace_applied(view, update)
+        return overwrite_applied_config(view, update)
     if previous is None:
         if update.version <= view.version:
             differs = tuple(key for key, _, _ in diff_backends(view.said, backends))
             return MergeResult((), view, differs=differs)
         previous = view.said
     if previous == view.said:
-        return replace_applied(view, update)
+        return overwrite_applied_config(view, update)
     if backends == view.said:
         return MergeResult((), view)
     # A partial merge may have added entries to the view that only this file ever contained.
     if backends_digest(backends) in view.past and backends_digest(previous) not in view.merged:
-        return _merge_lagging_file(view, previous, backends)
+        return _skip_lagging_file(view, previous, backends)
     return _merge_per_backend(view, previous, update)
 
 
-def _merge_lagging_file(view: AppliedConfig, previous: FileBackends, backends: FileBackends) -> MergeResult:
+def _skip_lagging_file(view: AppliedConfig, previous: FileBackends, backends: FileBackends) -> MergeResult:
     """
     Apply nothing, because other instances have already applied this change.
 
@@ -98,7 +98,7 @@ def _merge_lagging_file(view: AppliedConfig, previous: FileBackends, backends: F
     return MergeResult((), view, stale=tuple(k for k, _, new in changes if view.said.get(k) != new))
 
 
-def replace_applied(view: AppliedConfig | None, update: FileUpdate) -> MergeResult:
+def overwrite_applied_config(view: AppliedConfig | None, update: FileUpdate) -> MergeResult:
     """Make the file's list the view, and apply all differences."""
     backends = update.backends
     if view is None:

@@ -18,7 +18,7 @@ from lb.support.fast_dataclass import replace
 NOTE_LENGTH_MAX = 200  # Notes are truncated because a membership entry has a small size limit.
 
 
-def encode_member(name: str, address: str, by: Actor, at: float) -> bytes:
+def encode_member_context(name: str, address: str, by: Actor, at: float) -> bytes:
     """Encode the `context` of a membership change. Only "add" needs a name and an address."""
     truncated = replace(by, note=by.note[:NOTE_LENGTH_MAX])
     data = {"name": name, "address": address, "by": to_dict(truncated), "at": at}

@@ -20,7 +20,7 @@ from lb.registry.revision_bump import bumped_revision
 from lb.registry.splits import SPLITS_MAX, check_shares
 from lb.registry.state import Registry, registry_from_dict
 from lb.registry.upstream_edit import WRITTEN_FIELDS, RefusalError, UpstreamEdit
-from lb.registry.validate import check_entry, check_file_backends, is_valid_name
+from lb.registry.validate import check_backend_entry, check_file_backends, is_valid_name
 from lb.registry.values import (
     PAST_VIEWS_MAX,
     UPSTREAMS_MAX,
@@ -65,7 +65,7 @@ def plan_restore(
         registry,
         splits=_restore_splits(registry, content, stamp),
         blocks=_restore_blocks(registry, content, stamp),
-        rollouts=registry.rollouts or _restore_rollouts(content),
+        rollouts=registry.rollouts or _restorable_rollouts(content),
         granted=max(registry.granted, content.granted),
     )
     granted, edits = base.granted, []
@@ -105,7 +105,7 @@ def _restore_blocks(registry: Registry, content: Registry, stamp: ChangeStamp) -
     return blocks
 
 
-def _restore_rollouts(content: Registry) -> tuple[Rollout, ...]:
+def _restorable_rollouts(content: Registry) -> tuple[Rollout, ...]:
     """Return the backup's rollouts except those still voting, whose voters may be gone."""
     return tuple(each for each in content.rollouts if each.stage is not RolloutStage.VOTING)
 
@@ -118,7 +118,7 @@ def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeS
         before = edit.get(key)
         if before is not None and _is_same_backend(before, entry):
             continue
-        lease = edit.grant_lease() if entry.ttl is not None else 0
+        lease = edit.next_lease_generation() if entry.ttl is not None else 0
         edit.put(key, replace(entry, changed=stamp, suspect=False, lease=lease))
     view = content.view
     if view is None or edit.view is None or replace(view, changed=edit.view.changed) != edit.view:
@@ -140,7 +140,7 @@ def _parse_backup(data: Any, level: int) -> Registry:
             if not is_valid_name(name):
                 raise _invalid_backup("it contains an invalid upstream name")
             for entry in upstream.backends.values():
-                if problem := check_entry(entry):
+                if problem := check_backend_entry(entry):
                     raise _invalid_backup(f"{name}: {problem.detail}")
             if upstream.view is not None:
                 _check_applied_config(name, upstream.view)

@@ -204,7 +204,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[R
         edit = UpstreamEdit(name, registry.upstreams.get(name), registry.granted)
         if backends is not None:
             update = file_merge.FileUpdate(backends_by_key(backends), declared.version, stamp)
-            edit.apply_merge(file_merge.replace_applied(edit.view, update), stamp)
+            edit.apply_merge(file_merge.overwrite_applied_config(edit.view, update), stamp)
         edits.append(edit)
     check_size_limits(registry, edits)
     if not rollout.force:
@@ -219,7 +219,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[R
         stage=RolloutStage.UNCONFIRMED if rollout.confirm_within else RolloutStage.ACTIVE,
         since=stamp,
         says=None,
-        undo={edit.name: undo for edit in edits if (undo := _make_undo(edit))},
+        undo={edit.name: undo for edit in edits if (undo := _make_rollback_data(edit))},
     )
     if before is not None:
         registry = _store_rollout(
@@ -229,7 +229,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[R
     return _save_revision(registry, rollout, stamp, edits)
 
 
-def _make_undo(edit: UpstreamEdit) -> RollbackData | None:
+def _make_rollback_data(edit: UpstreamEdit) -> RollbackData | None:
     """Return the data needed to roll back a draft, or None if its view is unchanged."""
     view = edit.before.view
     if view is edit.view:
@@ -296,7 +296,7 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
     if rollout.over and (before is None or not before.config):
         raise RefusalError(
             RefusalCode.ROLLOUT_FINISHED,
-            (f"cannot roll back {describe_rollout(rollout)} because the previous config is no longer stored"),
+            f"cannot roll back {describe_rollout(rollout)} because the previous config is no longer stored",
             "start a new rollout with the config that you want to restore",
         )
     edits = [
@@ -314,7 +314,7 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
 def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp) -> UpstreamEdit:
     edit = UpstreamEdit(name, registry.upstreams[name], registry.granted)
     update = file_merge.FileUpdate(backends_by_key(undo.said or ()), 0, stamp)
-    merge = file_merge.replace_applied(edit.view, update)
+    merge = file_merge.overwrite_applied_config(edit.view, update)
     edit.apply_merge(merge, stamp)
     entries = {entry.key: entry for entry in undo.entries}
     for key, _, _ in merge.changes:

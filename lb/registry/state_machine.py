@@ -73,14 +73,14 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
     key = command.result_key
     result = registry.answers.get(key)
     if result is not None:
-        return registry, _replay_result(registry, command, result)
+        return registry, _replay_idempotent_result(registry, command, result)
     after, reply = _apply_command(registry, command, term)
     if reply.refusal is not None and reply.refusal.code is RefusalCode.INVALID:
         return (
             after,
             reply,
         )  # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
-    results = registry.answers.with_result(key, _make_result(command, reply))
+    results = registry.answers.with_result(key, _make_recorded_result(command, reply))
     return replace(after, answers=results), reply
 
 
@@ -125,15 +125,15 @@ def _build_edit(registry: Registry, command: Command) -> UpstreamEdit:
             _put_backend(edit, command, stamp)
         case PatchBackend():
             _check_if_match(command, edit.before, command.key)
-            _edit_backend(edit, command.key, command.fields, command.at, command.lasts)
+            _patch_or_remove_backend(edit, command.key, command.fields, command.at, command.lasts)
             edit.backend_key = command.key
         case RemoveBackend():
             _check_if_match(command, edit.before, command.key)
-            _edit_backend(edit, command.key, None, command.at)
+            _patch_or_remove_backend(edit, command.key, None, command.at)
         case PatchUpstream():
             _check_if_match(command, edit.before, None)
             for key, fields in command.edits:
-                _edit_backend(edit, key, fields, command.at)
+                _patch_or_remove_backend(edit, key, fields, command.at)
         case RenewLease():
             _check_if_match(command, edit.before, command.key)
             _renew_lease(edit, command.key)
@@ -141,7 +141,7 @@ def _build_edit(registry: Registry, command: Command) -> UpstreamEdit:
             _apply_file(edit, command, stamp)
         case SyncFile():
             update = file_merge.FileUpdate(backends_by_key(command.said), command.version, stamp)
-            edit.apply_merge(file_merge.replace_applied(edit.view, update), stamp)
+            edit.apply_merge(file_merge.overwrite_applied_config(edit.view, update), stamp)
         case _:
             raise AssertionError(
                 f"internal error: the backend registry has no handler for the command {command.kind}"
@@ -188,10 +188,10 @@ def _with_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendE
     """
     if not ttl:
         return replace(entry, ttl=None, suspect=False, lease=0) if entry.ttl else entry
-    return replace(entry, ttl=float(ttl), suspect=False, lease=edit.grant_lease())
+    return replace(entry, ttl=float(ttl), suspect=False, lease=edit.next_lease_generation())
 
 
-def _edit_backend(
+def _patch_or_remove_backend(
     edit: UpstreamEdit, key: str, fields: BackendFields | None, at: float, duration: float | None = None
 ) -> None:
     """Change an existing backend, or remove it if `fields` is None."""
@@ -457,7 +457,7 @@ def _unknown_upstream_error(command: Command) -> RefusalError:
     )
 
 
-def _replay_result(registry: Registry, command: Command, result: RecordedResult) -> Reply:
+def _replay_idempotent_result(registry: Registry, command: Command, result: RecordedResult) -> Reply:
     if result.digest != command_digest(command):
         reused = Refusal(
             RefusalCode.KEY_REUSED,
@@ -484,7 +484,7 @@ def _replay_result(registry: Registry, command: Command, result: RecordedResult)
     )
 
 
-def _make_result(command: Command, reply: Reply) -> RecordedResult:
+def _make_recorded_result(command: Command, reply: Reply) -> RecordedResult:
     refusal = reply.refusal
     encoded = ENCODE(to_dict(reply.backend)) if reply.backend else ""
     return RecordedResult(

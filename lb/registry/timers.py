@@ -92,15 +92,15 @@ class TimerSet(Generic[ItemT]):
         self.deadlines[item] = now + duration
         return True
 
-    def is_due(self, now: float) -> bool:
+    def has_due_timer(self, now: float) -> bool:
         """Whether an item may have expired. It may also have been renewed since the last scan."""
         return self._earliest + self._batch_window <= now
 
     def expired_items(self, now: float) -> list[ItemT]:
         """Return the expired items."""
-        return [item for item, end in self.deadlines.items() if end <= now] if self.is_due(now) else []
+        return [item for item, end in self.deadlines.items() if end <= now] if self.has_due_timer(now) else []
 
-    def mark_proposed(self, items: Iterable[ItemT], now: float) -> None:
+    def mark_expiry_proposed(self, items: Iterable[ItemT], now: float) -> None:
         """Mark the items' expiry as proposed, which prevents further renewals."""
         for item in items:
             self.proposed.setdefault(item, now)
@@ -155,11 +155,11 @@ class LeaderTimers:
     def sync_timers(self, registry: Registry, now: float) -> None:
         """Synchronise the timers with the registry, starting timers for new items."""
         before, self._registry, self._next_scan = self._registry, registry, now + SCAN_INTERVAL_S
-        if registry.granted != before.granted or self._leases.is_due(now):
+        if registry.granted != before.granted or self._leases.has_due_timer(now):
             for upstream, key, _ in self._leases.sync_items(_lease_timers(registry), now):
                 # Repeated registration counts as renewal.
                 self._record_renewal(upstream, registry.upstreams[upstream].backends[key].ttl, now)
-        if registry.locks is not before.locks or self._locks.is_due(now):
+        if registry.locks is not before.locks or self._locks.has_due_timer(now):
             self._locks.sync_items(_lock_timers(registry), now)
         if registry.rollouts is not before.rollouts:
             self._rollouts.sync_items(_rollout_timers(registry), now)
@@ -196,12 +196,12 @@ class LeaderTimers:
 
     # --- Expiry commands ----------------------------------------------------------------------
 
-    def is_due(self, registry: Registry, now: float) -> bool:
+    def poll_expiry_due(self, registry: Registry, now: float) -> bool:
         """Periodically synchronise with the registry, and return whether an expiry may be due."""
         clocks = (self._leases, self._locks, self._rollouts)
-        if now >= self._next_scan or any(clock.is_due(now) for clock in clocks):
+        if now >= self._next_scan or any(clock.has_due_timer(now) for clock in clocks):
             self.sync_timers(registry, now)
-        return self.term != 0 and any(clock.is_due(now) for clock in clocks)
+        return self.term != 0 and any(clock.has_due_timer(now) for clock in clocks)
 
     def expiry_commands(self, registry: Registry, now: float, member: str, at: float) -> Iterator[Command]:
         """
@@ -209,19 +209,19 @@ class LeaderTimers:
 
         The commands are valid only in the current term and must never be forwarded.
         """
-        if self.is_due(registry, now):
-            for propose in (self.expire_leases, self.expire_locks, self.expire_rollout):
+        if self.poll_expiry_due(registry, now):
+            for propose in (self.lease_expiry_command, self.lock_expiry_command, self.rollout_expiry_command):
                 if command := propose(now, member, at):
                     yield command
 
-    def expire_leases(self, now: float, member: str, at: float) -> ExpireLeases | None:
+    def lease_expiry_command(self, now: float, member: str, at: float) -> ExpireLeases | None:
         """Return the command that expires the leases found by `is_due`, or None."""
         due = sorted(self._leases.expired_items(now))
         if not due:
             return None
         last = due[:DUE_MAX][-1][0]
         due = [each for each in due if each[0] <= last]
-        self._leases.mark_proposed(due, now)
+        self._leases.mark_expiry_proposed(due, now)
         witnessed = []
         for item in due:
             upstream, key, _ = item
@@ -233,15 +233,15 @@ class LeaderTimers:
         by = Actor(member=member, source="lease")
         return ExpireLeases(by=by, at=at, term=self.term, due=tuple(due), witnessed=tuple(witnessed))
 
-    def expire_locks(self, now: float, member: str, at: float) -> EndLocks | None:
+    def lock_expiry_command(self, now: float, member: str, at: float) -> EndLocks | None:
         """Return the command that ends expired locks and lock waits, or None."""
         due = self._locks.expired_items(now)[:LOCK_EXPIRIES_MAX]
-        self._locks.mark_proposed(due, now)
+        self._locks.mark_expiry_proposed(due, now)
         ends = tuple((name, request) for name, request, _ in due)
         by = Actor(member=member, source="lease")
         return EndLocks(by=by, at=at, term=self.term, ends=ends) if ends else None
 
-    def expire_rollout(self, now: float, member: str, at: float) -> ExpireRollout | None:
+    def rollout_expiry_command(self, now: float, member: str, at: float) -> ExpireRollout | None:
         """Return the command that ends a rollout that has timed out, or None."""
         by = Actor(member=member, source="rollout")
         for id_, stage in self._rollouts.expired_items(now):

@@ -94,7 +94,7 @@ class UpstreamEdit:
         self.stale = merge.stale
         self.differs = merge.differs
 
-    def grant_lease(self) -> int:
+    def next_lease_generation(self) -> int:
         """Allocate a new lease generation."""
         self.granted += 1
         return self.granted

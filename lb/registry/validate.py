@@ -66,9 +66,11 @@ def check_command(command: Command) -> Refusal | None:
             extra_problem = (
                 _check_put(command) if isinstance(command, PutBackend) else _check_duration(command)
             )
-            return _first_refusal(_check_key(command.key), _check_fields(command.fields), extra_problem)
+            return _first_refusal(
+                _check_backend_key(command.key), _check_fields(command.fields), extra_problem
+            )
         case RemoveBackend() | RenewLease():
-            return _check_key(command.key)
+            return _check_backend_key(command.key)
         case PatchUpstream():
             return _check_edits(command.edits)
         case ApplyFile() | SyncFile():
@@ -81,7 +83,7 @@ def check_address(address: str) -> Refusal | None:
     """Validate a backend address. Return a refusal, or None if valid."""
     valid = is_valid_text(address, ADDRESS_LENGTH_MAX)
     if not valid or not (
-        _is_unix(address) or _is_service(address) or _is_host_port(address.removeprefix(_HTTPS))
+        _is_unix(address) or _is_discovery_address(address) or _is_host_port(address.removeprefix(_HTTPS))
     ):
         return Refusal(
             RefusalCode.INVALID,
@@ -91,7 +93,7 @@ def check_address(address: str) -> Refusal | None:
     return None
 
 
-def check_entry(entry: BackendEntry) -> Refusal | None:
+def check_backend_entry(entry: BackendEntry) -> Refusal | None:
     """Validate a complete backend entry from outside, such as a backup. Return None if valid."""
     if entry.name is not None and not is_valid_name(entry.name):
         return _invalid_refusal(f'"{_truncate_for_error(entry.name)}" is not a valid backend name')
@@ -146,7 +148,7 @@ def _is_unix(address: str) -> bool:
     )
 
 
-def _is_service(address: str) -> bool:
+def _is_discovery_address(address: str) -> bool:
     if _KUBERNETES.fullmatch(address):
         return True
     name = address.removeprefix(_SERVICE)
@@ -215,7 +217,7 @@ def _truncate_for_error(text: str) -> str:
     return text[:QUOTED_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
 
 
-def _check_key(key: str) -> Refusal | None:
+def _check_backend_key(key: str) -> Refusal | None:
     return None if is_valid_name(key) else check_address(key)
 
 
@@ -282,7 +284,7 @@ def _check_edits(edits: tuple[tuple[str, BackendFields | None], ...]) -> Refusal
     if len({key for key, _ in edits}) < len(edits):
         return _invalid_refusal("a backend is listed twice")
     for key, fields in edits:
-        problem = _first_refusal(_check_key(key), None if fields is None else _check_fields(fields))
+        problem = _first_refusal(_check_backend_key(key), None if fields is None else _check_fields(fields))
         if problem:
             return problem
     return None

@@ -92,7 +92,7 @@ class Disk:
             os.close(fd)
 
 
-class _SharedDisk(Disk):
+class _UntrustedDirDisk(Disk):
     """Writes outside the data_dir, where a predictable name could be another file or a symlink."""
 
     def __init__(self, mode: int) -> None:
@@ -111,7 +111,7 @@ def write_atomically(path: str | Path, data: bytes, mode: int = FILE_MODE) -> No
     """Replace a file that the operator named, in any directory. Raise OperatorError on failure."""
     try:
         with contextlib.suppress(NotDurableError):  # A write-only directory cannot be synced.
-            _SharedDisk(mode).replace(Path(path), data)
+            _UntrustedDirDisk(mode).replace(Path(path), data)
     except OSError as error:
         raise OperatorError(f"cannot write {path}: {error.strerror}") from None
 

@@ -213,7 +213,7 @@ class LogStore:
         self._raise_if_failed()
         records: list[Record] = []
         for persist in persists:
-            records += self._stage_persist(persist)
+            records += self._stage_persist_records(persist)
         if any(persist.must_sync for persist in persists):
             with self._latch_disk_errors():
                 self._append_frame([*records, self._hard])
@@ -303,7 +303,7 @@ class LogStore:
 
     # --- Frames and segments ------------------------------------------------------------------
 
-    def _stage_persist(self, persist: PersistRequest) -> list[Record]:
+    def _stage_persist_records(self, persist: PersistRequest) -> list[Record]:
         """Convert a `PersistRequest` to records, and update the in-memory state to match."""
         records: list[Record] = []
         # This may come from an earlier write in the same frame; both become durable together.
@@ -321,7 +321,7 @@ class LogStore:
             self._hard = _with_min_commit(self._hard, meta.index)
             records.append(SnapshotMark(meta, restart=True))
         for entry in persist.entries:
-            self._stage_entry(entry)
+            self._advance_last_index(entry)
             records.append(entry)
         if persist.hard is not None:
             assert persist.hard.term >= self._hard.term, "internal error: the Raft term decreased"
@@ -332,7 +332,7 @@ class LogStore:
         )
         return records
 
-    def _stage_entry(self, entry: Entry) -> None:
+    def _advance_last_index(self, entry: Entry) -> None:
         assert entry.index <= self.last_index + 1, "internal error: the Raft log has a gap"
         assert entry.index > self._hard.commit, "internal error: overwriting a committed Raft entry"
         self.last_index = entry.index
@@ -358,7 +358,7 @@ class LogStore:
         number = self._header.number + 1
         header = SegmentHeader(self.identity, number, self._spare_size, first_index, self._link)
         salt = header.salt
-        frame, link = encode_frame(salt, self._link, self._opening_records())
+        frame, link = encode_frame(salt, self._link, self._segment_opening_records())
         name = segment_name(number)
         file.pwrite(header.encode() + frame, 0)
         self._sync(file)
@@ -370,12 +370,12 @@ class LogStore:
         self._offset, self._link = SECTOR + len(frame), link
         self._segments.append(_SegmentFile(name, 0))
 
-    def _opening_records(self) -> list[Record]:
+    def _segment_opening_records(self) -> list[Record]:
         return [SnapshotMark(self._durable_mark, restart=False), self._durable_hard]
 
     def _segment_size_for(self, need: int) -> int:
         """Return the segment size needed for the opening frame plus a frame of `need` bytes."""
-        opening_bytes = len(encode_frame(0, self._link, self._opening_records())[0])
+        opening_bytes = len(encode_frame(0, self._link, self._segment_opening_records())[0])
         return max(self._sizes.segment, round_up_to_sector(SECTOR + opening_bytes + need))
 
     def _take_spare_segment(self, size: int) -> File:

@@ -247,12 +247,12 @@ def read_segment(name: str, data: bytes, previous: Segment | None, last: bool) -
     Raises:
         CorruptLog: The segment is corrupt. A torn tail is allowed only if `last` is true.
     """
-    segment = open_segment(name, data, previous)
+    segment = decode_segment_header(name, data, previous)
     read_frames(segment, data, last)
     return segment
 
 
-def open_segment(name: str, data: bytes, previous: Segment | None) -> Segment:
+def decode_segment_header(name: str, data: bytes, previous: Segment | None) -> Segment:
     """Decode and validate only the segment's header."""
     segment = Segment(name, _read_header(name, data))
     if previous is not None:
@@ -291,7 +291,7 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
         raise CorruptLog(
             name,
             8,
-            (f"the Raft log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}"),
+            f"the Raft log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}",
         )
     header = SegmentHeader(LogIdentity(cluster, member), number, size, first, ChainLink(seq - 1, crc))
     if seq == 0 or header.encode() != sector:

@@ -190,7 +190,7 @@ class Supervisor:
             if not self._not_ready:
                 self._instance.fork_server.close()
                 self._service.notify_ready(self._workers.format_status())
-                for address in self._instance.sockets.unused_activated():
+                for address in self._instance.sockets.unused_activated_addresses():
                     log.warning(
                         "socket %s from the service manager matches no address in the config", address
                     )

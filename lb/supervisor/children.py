@@ -89,7 +89,7 @@ class Child:
         self._on_exit = on_exit
         self._killed = False  # whether we killed it
         if adopted is None:
-            ours, theirs = channel.make_channel()
+            ours, theirs = channel.make_channel_sockets()
             args = [*args, "--fd", str(theirs.fileno())]
             self._process = (start or spawn_module)(args, theirs.fileno())
             theirs.close()

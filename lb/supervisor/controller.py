@@ -109,13 +109,13 @@ class ControllerManager:
         elif instance.phase is Phase.TAKING_OVER:
             self._supervisor.on_takeover_failure(f"its controller {self._last_exit}")
         elif instance.phase is Phase.STARTING:
-            self._fail_start(child)
+            self._exit_on_failed_start(child)
         elif not instance.controller_standby:
             wait = self._backoff.next_delay(instance.loop.time() - child.started)
             log_child_exit(child, wait, self._backoff)
             instance.loop.call_later(wait, self.start)
 
-    def _fail_start(self, child: Child) -> None:
+    def _exit_on_failed_start(self, child: Child) -> None:
         """Exit with the controller's status. It has reported the reason unless it was killed."""
         self._instance.phase = Phase.EXITING
         status = child.status or 1

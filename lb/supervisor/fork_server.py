@@ -52,7 +52,7 @@ class ForkServer:
             gc.freeze()  # A garbage collection in either process would dirty the shared pages.
             self._pid = os.fork()
             if self._pid == 0:
-                _run_and_exit(lambda: _serve(theirs))
+                _run_and_exit(lambda: _serve_fork_requests(theirs))
             RUNNING_PIDS.add(self._pid)
         if not self._pid:
             self._sock.close()
@@ -96,7 +96,7 @@ def _run_and_exit(work: Callable[[], int]) -> NoReturn:
         os._exit(status)
 
 
-def _serve(sock: socket.socket) -> int:
+def _serve_fork_requests(sock: socket.socket) -> int:
     """Serve fork requests until the supervisor closes the socket or exits."""
     atexit._clear()  # These handlers belong to `lb run`.
     close_fds_except(STDIN, STDOUT, STDERR, sock.fileno())

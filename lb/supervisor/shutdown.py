@@ -66,7 +66,7 @@ class Shutdown:
         instance.phase = Phase.GRACE
         for child in instance.children():
             child.channel.send("unready", grace=instance.grace)
-        instance.loop.call_later(PROBE_REPORT_WAIT_S, self._wait_grace)
+        instance.loop.call_later(PROBE_REPORT_WAIT_S, self._start_grace_period)
 
     def stop_now(self) -> None:
         """Stop without draining. A second call kills the children with SIGKILL."""
@@ -104,7 +104,7 @@ class Shutdown:
         self._workers.close_accept_queues(range(slots, len(instance.slots)))
         self._drain()
 
-    def _wait_grace(self) -> None:
+    def _start_grace_period(self) -> None:
         """If readiness is being probed, keep accepting until the probers have seen it fail."""
         instance = self._instance
         if instance.loop.time() - instance.probed_at < RECENT_PROBE_S and instance.grace > 0:

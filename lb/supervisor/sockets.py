@@ -144,7 +144,7 @@ class ListenSockets:
                 raise _bind_error(address, error) from None
         self.bound[address] = bound
 
-    def unused_activated(self) -> list[str]:
+    def unused_activated_addresses(self) -> list[str]:
         """Return the addresses of activated sockets that the config does not use."""
         bound = [each.sockets[0].getsockname() for each in self.bound.values() if each.activated]
         names = [sock.getsockname() for sock in self.activated]

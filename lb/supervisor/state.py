@@ -13,7 +13,7 @@ from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
 from lb.supervisor.sockets import ListenSockets
 from lb.telemetry import daemon_log
-from lb.telemetry.metrics import create_memory
+from lb.telemetry.metrics import create_metrics_memory
 
 DEFAULT_GRACE_S = 5.0  # default seconds, until the controller sends the configured values
 DEFAULT_DRAIN_S = 30.0
@@ -51,7 +51,7 @@ class WorkerSlot:
 
     def __init__(self, number: int, metrics: int | None = None) -> None:
         self.number = number
-        self.metrics = create_memory() if metrics is None else metrics
+        self.metrics = create_metrics_memory() if metrics is None else metrics
         self.worker: Child | None = None
         self.backoff = Backoff()
         self.restarts = 0

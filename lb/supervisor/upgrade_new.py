@@ -84,14 +84,14 @@ class Takeover:
         {
             "begin": self._on_begin,
             "sockets": self._on_sockets,
-            "metrics": self._on_metrics,
+            "metrics": self._on_metrics_fds,
             "go": self._on_start_children,
             "edition": self._on_snapshot,
             "settings": self._on_settings,
             "forget": self._on_close_listeners,
             "control": self._on_control_handover,
-            "yours": self._on_ownership,
-            "drained": self._on_drained,
+            "yours": self._on_ownership_granted,
+            "drained": self._on_predecessor_drained,
             "reload": self._on_reload,
             "stop": self._on_stop,
             "quit": self._on_quit,
@@ -126,7 +126,7 @@ class Takeover:
         if self._stage is not TakeoverStage.RECEIVING:
             self._workers.distribute_sockets(new)
 
-    def _on_metrics(self, message: Message, fds: list[int]) -> None:
+    def _on_metrics_fds(self, message: Message, fds: list[int]) -> None:
         (self._current if message["state"] == "current" else self._free).extend(fds)
 
     def _on_start_children(self, _: Message, __: list[int]) -> None:
@@ -177,7 +177,7 @@ class Takeover:
         if self._instance.phase is Phase.TAKING_OVER:
             self._channel.send("up")
 
-    def _on_ownership(self, _: Message, __: list[int]) -> None:
+    def _on_ownership_granted(self, _: Message, __: list[int]) -> None:
         if self._instance.phase is Phase.TAKING_OVER:
             self._instance.phase = Phase.SERVING
             self._instance.sockets.foreign_owned = False
@@ -186,7 +186,7 @@ class Takeover:
             self._workers.announce_serving()
             self._control.notify_ownership()
 
-    def _on_drained(self, _: Message, __: list[int]) -> None:
+    def _on_predecessor_drained(self, _: Message, __: list[int]) -> None:
         if self._instance.predecessor_until is not None:
             self._instance.predecessor_until = None
             for memory in self._instance.retired_metrics:
@@ -195,13 +195,13 @@ class Takeover:
     def _on_channel_closed(self) -> None:
         """Handle the old supervisor's exit: take over if we have all its state, or else exit."""
         if self._instance.phase is not Phase.TAKING_OVER:
-            self._on_drained({}, [])
+            self._on_predecessor_drained({}, [])
         elif self._stage is not TakeoverStage.RECEIVING:
             log.warning(
                 "upgrade: the previous supervisor exited, so this process has taken over the instance"
             )
-            self._on_ownership({}, [])
-            self._on_drained({}, [])
+            self._on_ownership_granted({}, [])
+            self._on_predecessor_drained({}, [])
             self._control.activate()
         else:
             self._instance.set_exit_status(1)

@@ -197,7 +197,7 @@ class Upgrader:
             case "leaving", UpgradeStep.DONE:
                 set_subreaper(True)  # Become a subreaper, to get its successor's exit status.
             case "heir", UpgradeStep.DONE:
-                self._adopt_successor(child, message["pid"], fds[0])
+                self._adopt_next_successor(child, message["pid"], fds[0])
             case kind, step:
                 log.warning(
                     "upgrade: unexpected message %r from the new supervisor in state %s", kind, step.value
@@ -362,7 +362,7 @@ class Upgrader:
             self.predecessor = None
             predecessor.send("heir", [successor.channel.fileno()], pid=successor.pid)
 
-    def _adopt_successor(self, child: Child, pid: int, fd: int) -> None:
+    def _adopt_next_successor(self, child: Child, pid: int, fd: int) -> None:
         """Adopt our successor's successor, so that at most two supervisors stay alive."""
         sock = socket.socket(fileno=fd)
         try:

@@ -146,7 +146,7 @@ class WorkerManager:
             return
         if worker is None or not worker.is_initialized:
             return
-        ours, theirs = channel.make_stream()
+        ours, theirs = channel.make_stream_sockets()
         with ours, theirs:
             controller.channel.send("link", [ours.fileno()], slot=slot.number)
             worker.channel.send("link", [theirs.fileno()])

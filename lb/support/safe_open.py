@@ -105,7 +105,7 @@ def open_beneath(
         name: A relative path without `..`.
         links: Allow symlinks that lead outside the directory.
         public: Require the file to be world-readable.
-        private: Absolute paths of files and directories that are never served; see `_is_private`.
+        private: Absolute paths of files and directories that are never served; see `_is_private_file`.
 
     Raises:
         FileNotFoundError: The file is missing, outside the directory, barred, not a regular file,
@@ -136,7 +136,9 @@ def open_beneath(
 
 def _check_servable(fd: int, real_path: str, root_path: str, private: Sequence[str]) -> None:
     info = os.fstat(fd)
-    if not _is_within(real_path, root_path) or _is_private(real_path, (info.st_dev, info.st_ino), private):
+    if not _is_within(real_path, root_path) or _is_private_file(
+        real_path, (info.st_dev, info.st_ino), private
+    ):
         raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
     if stat.S_ISDIR(info.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
@@ -159,7 +161,7 @@ def _is_within(real_path: str, root_path: str) -> bool:
     return real_path == root_path or real_path.startswith(root_path.rstrip("/") + "/")
 
 
-def _is_private(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
+def _is_private_file(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
     """
     Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
 

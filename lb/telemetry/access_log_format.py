@@ -292,7 +292,7 @@ def _iso_timestamp(ended: float) -> str:
 _LAST: Final = TimestampCache()
 
 
-def _combined_time(second: int) -> bytes:
+def _combined_log_time(second: int) -> bytes:
     if second != _LAST.number:
         at = time.gmtime(second)  # strftime's month name would depend on the locale.
         day = f"{at.tm_mday:02}/{MONTHS[at.tm_mon - 1]}"
@@ -368,7 +368,7 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "backend": lambda r: r.backend_key.encode(),
     "endpoint": _last_endpoint,
     "tries": lambda r: _format_attempts(r.tries).encode(),
-    "time": lambda r: _combined_time(int(r.ended)),
+    "time": lambda r: _combined_log_time(int(r.ended)),
     "body_out": lambda r: b"%d" % r.body_out,
     "protocol": lambda r: _PROTOCOLS[r.minor],
 }
@@ -384,16 +384,16 @@ FIELD_DESCRIPTIONS: Final = {
     "node": "Name of the instance (`node.name`).",
     "worker": "Number of the worker process that handled the request.",
     "listener": "Name of the listener that received the request.",
-    "client": ("Client IP address. Behind a trusted proxy, this is the address that the proxy reports."),
+    "client": "Client IP address. Behind a trusted proxy, this is the address that the proxy reports.",
     "method": "Request method.",
     "scheme": "`http` or `https`.",
     "host": "Host that the client requested.",
     "path": "Request path as the client sent it, without the query string.",
     "query": "Query string, without the leading `?`.",
     "proto": "HTTP version of the request: `HTTP/1.0`, `HTTP/1.1` or `HTTP/2`.",
-    "status": ("Response status code, or 499 if the client disconnected before the response started."),
+    "status": "Response status code, or 499 if the client disconnected before the response started.",
     "duration_ms": "Total duration of the request, in milliseconds.",
-    "connect_ms": ("Time to connect to the backend, in milliseconds; `null` if no connection was opened."),
+    "connect_ms": "Time to connect to the backend, in milliseconds; `null` if no connection was opened.",
     "first_byte_ms": (
         "Time from the start of the attempt to the backend's response headers, in milliseconds; "
         "`null` if no backend responded."
@@ -411,7 +411,7 @@ FIELD_DESCRIPTIONS: Final = {
     "outcome": "How the request ended; see [Outcomes](#outcomes).",
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
-    "endpoint": ("Address of the last attempt. A backend with a DNS name can have several addresses."),
+    "endpoint": "Address of the last attempt. A backend with a DNS name can have several addresses.",
     "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",
     "body_out": "Response body bytes sent to the client.",
     "protocol": "Like `proto`, but HTTP/2 is written as `HTTP/2.0`, as in nginx and Apache.",

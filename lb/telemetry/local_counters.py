@@ -81,21 +81,21 @@ class LocalCounters(Generic[K]):
     def add(self, kind: K, seconds: float) -> None:
         """Count one response."""
         if not self._count or kind != self._kind:
-            self._start_run(kind)
+            self._start_kind_streak(kind)
         self._count += 1
         if seconds > self._upper or seconds <= self._lower:
             self._find_bucket(seconds)
         self._buckets[self._bucket] += 1
         self._sum += seconds
 
-    def _start_run(self, kind: K) -> None:
+    def _start_kind_streak(self, kind: K) -> None:
         if self._count:
-            self._end_run()
+            self._end_kind_streak()
         else:
             self._dirty.append(self)
         self._kind, self._count = kind, 0
 
-    def _end_run(self) -> None:
+    def _end_kind_streak(self) -> None:
         kind = cast("K", self._kind)
         self._kinds[kind] = self._kinds.get(kind, 0) + self._count
 
@@ -107,7 +107,7 @@ class LocalCounters(Generic[K]):
 
     def flush(self) -> None:
         """Add the counts to shared memory, and reset them."""
-        self._end_run()
+        self._end_kind_streak()
         view, base = self.view, self._seconds
         for kind, count in self._kinds.items():
             view[self.slots[kind]] += count

@@ -87,7 +87,7 @@ class Series(NamedTuple):
     slots: int
 
 
-def create_memory() -> int:
+def create_metrics_memory() -> int:
     """Create the block for one worker slot. The caller owns the returned file descriptor."""
     fd = create_memfd("lb-metrics")
     os.ftruncate(fd, MEMORY_BYTES)
@@ -155,8 +155,8 @@ class MetricsWriter:
 
     def set_live_owners(self, present: set[OwnerKey], now: float) -> None:
         """
-        Declare which configured objects exist (see `OwnerKey`). `now` is on the clock that `sweep`
-        uses.
+        Declare which configured objects exist (see `OwnerKey`). `now` is on the clock that
+        `free_expired_series` uses.
 
         The series of all other objects are freed later, after which a retained slot would count for
         a different series. So `present` must include removed objects that still have requests in
@@ -170,7 +170,7 @@ class MetricsWriter:
                 else:
                     self._removed.setdefault(owners, now)
 
-    def sweep(self, now: float) -> bool:
+    def free_expired_series(self, now: float) -> bool:
         """
         Free the series of objects removed `REMOVED_TTL_S` ago. Return whether to call again soon.
 
@@ -241,14 +241,16 @@ class MetricsWriter:
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
         if at < view[END]:
-            size = _unpack_head(view[at]).size  # Keep the hole's size, which `_iter_records` depends on.
+            size = _unpack_record_header(
+                view[at]
+            ).size  # Keep the hole's size, which `_iter_records` depends on.
         text_at = (at + RECORD_HEAD + slots) * 8
         view[EDITS] += 1
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
             view[slot] = 0
         self._memory[text_at : text_at + len(text)] = text
         view[at + 1] = _checksum(text, slots) | len(text) << 32
-        view[at] = _pack_head(LIVE, slots, size)
+        view[at] = _pack_record_header(LIVE, slots, size)
         view[END] = max(view[END], at + size)
         view[EDITS] += 1
 
@@ -261,9 +263,9 @@ class MetricsWriter:
     def _release_series(self, entry: Series) -> None:
         view = self.view
         at = entry.base - RECORD_HEAD
-        head = _unpack_head(view[at])
+        head = _unpack_record_header(view[at])
         view[EDITS] += 1
-        view[at] = _pack_head(FREE, 0, head.size)
+        view[at] = _pack_record_header(FREE, 0, head.size)
         view[EDITS] += 1
         del self._bases[entry.name, entry.labels]
         self._slots_used -= entry.slots
@@ -278,13 +280,13 @@ class MetricsWriter:
             view[MAGIC_AT] = MAGIC
         end = HEADER_WORDS
         for at, record in _iter_records(self._memory, view, view[END]):
-            size = _unpack_head(view[at]).size
+            size = _unpack_record_header(view[at]).size
             if record is not None and (record.name, record.labels) not in self._bases:
                 self._index_series(record)
                 if record.name != OVERFLOW and FAMILIES[record.name].kind is MetricType.GAUGE:
                     view[record.base] = 0
             else:
-                view[at] = _pack_head(FREE, 0, size)
+                view[at] = _pack_record_header(FREE, 0, size)
                 self._holes.setdefault(size, []).append(at)
             end = at + size
         view[END] = end  # Nothing after this point can be parsed.
@@ -385,13 +387,13 @@ class MetricsSnapshot:
     def total(self, name: str, **labels: str) -> float:
         """Return the sum of a counter's or gauge's series that carry these labels."""
         values = self._find(name, labels)
-        return 0 if values is None else scaled(values[0], FAMILIES[name].scale)
+        return 0 if values is None else scale_to_unit(values[0], FAMILIES[name].scale)
 
     def sum_by(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
         """Return a counter's or gauge's sums for each combination of the labels named."""
         scale = FAMILIES[name].scale
         groups = self._group_by(name, labels)
-        return {key: scaled(values[0], scale) for key, values in groups.items()}
+        return {key: scale_to_unit(values[0], scale) for key, values in groups.items()}
 
     def sum_by_label(self, name: str, label: str, **labels: str) -> Mapping[str, float]:
         """Return a counter's or gauge's sums by one label, of the series that carry the others."""
@@ -505,11 +507,11 @@ class _RecordHeader(NamedTuple):
     size: int
 
 
-def _pack_head(state: int, slots: int, size: int) -> int:
+def _pack_record_header(state: int, slots: int, size: int) -> int:
     return MARK << 48 | state << 40 | slots << 24 | size
 
 
-def _unpack_head(word: int) -> _RecordHeader:
+def _unpack_record_header(word: int) -> _RecordHeader:
     return _RecordHeader(word >> 48, word >> 40 & 0xFF, word >> 24 & 0xFFFF, word & 0xFFFFFF)
 
 
@@ -522,7 +524,7 @@ def _iter_records(raw: mmap.mmap | bytes, words: memoryview, end: int) -> Iterat
     """Yield each record's word index and series, with None for a hole or an unusable record."""
     at = HEADER_WORDS
     while at + RECORD_HEAD <= end:
-        head = _unpack_head(words[at])
+        head = _unpack_record_header(words[at])
         if head.mark != MARK or head.size < RECORD_STEP or at + head.size > end:
             return
         yield at, _read_record(raw, words, at, head) if head.state == LIVE else None
@@ -584,6 +586,6 @@ def _series_owners(labels: Labels) -> tuple[OwnerKey, ...]:
     return tuple([pair for pair in labels if pair[1] and pair[0] in OWNER_LABELS])
 
 
-def scaled(value: int, scale: float) -> float:
+def scale_to_unit(value: int, scale: float) -> float:
     """Convert a stored integer to its unit. It stays an integer if `scale` is 1."""
     return value if scale == 1.0 else value * scale

@@ -31,7 +31,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     "client_error": (
         "The request was malformed or not supported (usually 400), or it was caught in a proxy loop (508)."
     ),
-    "too_large": ("The request body, request line or headers exceeded a size limit (413, 414 or 431)."),
+    "too_large": "The request body, request line or headers exceeded a size limit (413, 414 or 431).",
     "no_route": "No route matches the request (404), or the method is not allowed (405).",
     "denied": (
         "The client is blocked, a plugin rejected the request, or a static file is not readable "

@@ -30,7 +30,7 @@ from lb.registry import (
     RemoveBackend,
     SyncFile,
     apply_member_change,
-    encode_member,
+    encode_member_context,
 )
 
 
@@ -156,8 +156,8 @@ def test_no_op_write_produces_no_event(office: AdminHarness) -> None:
 
 def test_membership_changes_produce_events() -> None:
     by = Actor(token="ops", member="a")
-    registry = apply_member_change(Registry(id="g"), "add", 7, encode_member("b", "b:1", by, 9.0))
-    gone = apply_member_change(registry, "remove", 7, encode_member("", "", by, 10.0))
+    registry = apply_member_change(Registry(id="g"), "add", 7, encode_member_context("b", "b:1", by, 9.0))
+    gone = apply_member_change(registry, "remove", 7, encode_member_context("", "", by, 10.0))
 
     made: dict[str, Any] = {"member": "b", "by": by}
     added: Any = event_dict(AppliedEntry(1, 1, registry, True, member_change="add", at=9.0, **made))

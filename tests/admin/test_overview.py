@@ -23,7 +23,7 @@ from lb.config.schema import Route
 from lb.model import Health
 from lb.support import tasks
 from lb.telemetry.exposition import render_metrics, wants_openmetrics
-from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 
 def test_overview_has_everything_the_dashboard_needs(office: AdminHarness) -> None:
@@ -248,7 +248,7 @@ def test_history_starts_with_its_first_second(office: AdminHarness) -> None:
 
 
 def test_rates_are_differences_between_two_readings() -> None:
-    memory = create_memory()
+    memory = create_metrics_memory()
     meters = MetricsWriter(memory)
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     ok, bad = (meters.counter("lb_requests_total", **labels, code=code) for code in ("200", "502"))
@@ -276,7 +276,7 @@ def test_rates_are_differences_between_two_readings() -> None:
 
 
 def test_cache_statistics_are_counted_by_route() -> None:
-    memory = create_memory()
+    memory = create_metrics_memory()
     meters, reading = MetricsWriter(memory), MetricsSnapshot([memory])
     before = CounterSample(100.0, reading.new_snapshot())
     for result, count in {"hit": 20, "collapsed": 5, "stale": 5, "revalidated": 7, "miss": 9}.items():

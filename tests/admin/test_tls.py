@@ -38,9 +38,11 @@ class TlsOffice(AdminHarness):
 
     async def _open(self) -> None:
         await self.instance.apply_file()
-        await self.certificates.prepare(self.instance.config)
+        await self.certificates.preload(self.instance.config)
         self.certificates.activate(self.instance.config)
-        self.admin = AdminServer(self.instance, lambda: self.certificates.admin_context(self.instance.config))
+        self.admin = AdminServer(
+            self.instance, lambda: self.certificates.admin_tls_context(self.instance.config)
+        )
         self._probe = ProbeServer(self.instance, self.admin.alarms)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
@@ -158,9 +160,9 @@ def test_admin_key_never_reaches_workers(tmp_path: Path) -> None:
         again = CertificateStore(time.time, lambda: None)
         again.restore({"control/certificates": store.serialize()})
         (tmp_path / "a.pem").write_text("broken")
-        office.run(again.prepare(office.instance.config, lenient=True))
+        office.run(again.preload(office.instance.config, lenient=True))
         again.activate(office.instance.config)
-        assert again.admin_context(office.instance.config) is not None
+        assert again.admin_tls_context(office.instance.config) is not None
 
 
 # --- CLI --------------------------------------------------------------------------------------

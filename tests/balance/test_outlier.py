@@ -16,8 +16,8 @@ from lb.balance.outlier import (
     TRIAL_DELAY_S,
     Ejection,
     Ejections,
-    ejection_refusal,
-    is_outlier,
+    ejection_refusal_reason,
+    record_failure_is_outlier,
 )
 from lb.model import Outlier
 
@@ -38,13 +38,13 @@ NO_JITTER.uniform = lambda a, b: a  # type: ignore[method-assign]
 )
 def test_consecutive_failures_mark_an_outlier(times: list[float], out: bool) -> None:
     failures: deque[float] = deque()
-    assert [is_outlier(failures, now, RULE) for now in times][-1] is out
+    assert [record_failure_is_outlier(failures, now, RULE) for now in times][-1] is out
     assert len(failures) <= RULE.errors
 
 
 def test_zero_errors_disables_detection() -> None:
     failures: deque[float] = deque()
-    assert not any(is_outlier(failures, 1.0, Outlier(errors=0)) for _ in range(20))
+    assert not any(record_failure_is_outlier(failures, 1.0, Outlier(errors=0)) for _ in range(20))
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_zero_errors_disables_detection() -> None:
 )
 def test_ejection_limits(pool: str, ejected: str, share: float, words: str) -> None:
     well = {name.rstrip("-"): not name.endswith("-") for name in pool.split()}
-    assert ejection_refusal("a", well, ejected.split(), share) == words
+    assert ejection_refusal_reason("a", well, ejected.split(), share) == words
 
 
 def eject(ejections: Ejections, now: float, *, jitter: random.Random = NO_JITTER) -> Ejection:

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.balance.slow_start import STEPS, ramp_step, slow_start_weights
+from lb.balance.slow_start import STEPS, ramp_multiplier, slow_start_weights
 
 
 @pytest.mark.parametrize(
     ("age", "steps"), [(0.0, 2), (2.9, 2), (3.0, 2), (5.0, 3), (15.0, 10), (29.9, 19), (31.0, 20)]
 )
 def test_weight_ramps_up_from_a_tenth(age: float, steps: int) -> None:
-    assert ramp_step(age, 30.0) == steps
+    assert ramp_multiplier(age, 30.0) == steps
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from lb.raft.codec import encode
 from lb.raft.membership import MemberChange
 from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
-from lb.registry import Actor, ApplyFile, encode_member
+from lb.registry import Actor, ApplyFile, encode_member_context
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 from waiting import async_until
 
@@ -89,7 +89,7 @@ async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
     try:
         for box in made:
             await box.start()
-            context = encode_member(f"m{box.id}", "", BY, 1.0)
+            context = encode_member_context(f"m{box.id}", "", BY, 1.0)
             await box.replica.change_membership(MemberChange.ADD_LEARNER, box.id, context)
         await until(lambda: any(box.replica.is_leader for box in made))
         yield made

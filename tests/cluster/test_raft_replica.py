@@ -25,7 +25,7 @@ from lb.registry import (
     Member,
     PutBackend,
     Registry,
-    encode_member,
+    encode_member_context,
     state_hash,
 )
 from waiting import async_until
@@ -133,7 +133,7 @@ async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
     first = await boxes[0].lead_alone()
     try:
         for box in boxes[1:]:
-            context = encode_member(str(box.member), "", Actor(), 1.0)
+            context = encode_member_context(str(box.member), "", Actor(), 1.0)
             box.join()
             box.start()
             await first.change_membership(MemberChange.ADD_LEARNER, box.member, context)
@@ -258,7 +258,7 @@ async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> N
         late.join()
         late.start()
         await boxes[0].replica.change_membership(
-            MemberChange.ADD_LEARNER, 9, encode_member("9", "", Actor(), 1.0)
+            MemberChange.ADD_LEARNER, 9, encode_member_context("9", "", Actor(), 1.0)
         )
         await async_until(lambda: backends(late.replica) == {"10.0.0.1:80"})
         assert late.restored

@@ -17,7 +17,7 @@ from lb.cluster.replay import (
 from lb.cluster.state_machine import CannotApplyError
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import NO_MEMBER
-from lb.registry import Actor, ApplyFile, Registry, encode_member
+from lb.registry import Actor, ApplyFile, Registry, encode_member_context
 from lb.registry.codec import encode_command
 
 BY = Actor(member="a", source="api")
@@ -29,7 +29,7 @@ def upstream(name: str, term: int = 0) -> BatchItem:
 
 
 def member(id_: int, what: MemberChange = MemberChange.ADD_LEARNER) -> BatchItem:
-    context = encode_member(f"m{id_}", "", BY, 1.0)
+    context = encode_member_context(f"m{id_}", "", BY, 1.0)
     return BatchItem(ItemKind.CONF_CHANGE, ConfChange(what, id_, context).encode())
 
 

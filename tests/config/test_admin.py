@@ -14,7 +14,7 @@ from lb.config.doc import render_config
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED, read_secret_file
 from lb.control.parser_process import loaded_from_dict, loaded_to_dict
-from lb.control.reloader import keep_restart_keys
+from lb.control.reloader import keep_restart_only_settings
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 DIGEST = "sha256:" + sha256(TOKEN.encode()).hexdigest()
@@ -209,7 +209,7 @@ def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: ConfigDir) -> No
     new = folder.load(f"{SMALLEST}[admin]\n{OPS.replace(TOKEN, f'x{TOKEN}')}{TLS}").config
 
     changes = diff(old, new)
-    kept = keep_restart_keys(old, new)
+    kept = keep_restart_only_settings(old, new)
 
     assert changes.changed == ["admin.tokens ops: token changed"]
     restarts = [each.partition(" ")[0] for each in changes.needs_restart]

@@ -12,7 +12,7 @@ from lb.config.diff import diff
 from lb.config.doc import describe_key, render_config
 from lb.config.store import StoreLocation, parse_store_url
 from lb.control.parser_process import loaded_from_dict, loaded_to_dict
-from lb.control.reloader import keep_restart_keys
+from lb.control.reloader import keep_restart_only_settings
 
 MEMBERS = 'members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901", c = "lb-c.example:9901" }\n'
 LONG = "0123456789abcdef0123456789abcdef"
@@ -309,7 +309,7 @@ def test_cluster_changes_report_what_they_require(
         assert len(have) == len(want)
         assert all(line.startswith(start) for line, start in zip(have, want, strict=True))
     assert LONG not in str(got)
-    kept = keep_restart_keys(old, new)
+    kept = keep_restart_only_settings(old, new)
     assert (kept.cluster is None) is (old.cluster is None)
     if kept.cluster is not None and old.cluster is not None:
         assert kept.cluster.listen == old.cluster.listen

@@ -12,7 +12,7 @@ from lb.config.rollout import (
     StoredRollout,
     inline_includes,
     read_stored_rollout,
-    shared_digest,
+    shared_sections_digest,
     strip_local_sections,
 )
 
@@ -165,8 +165,8 @@ def test_file_and_its_includes_are_merged_into_one_text(folder: ConfigDir) -> No
 
 def test_which_settings_are_compared() -> None:
     one = {"upstream": {"a": 1}, "node": {"name": "x"}}
-    assert shared_digest(one) == shared_digest({"upstream": {"a": 1}, "log": {}})
-    assert shared_digest(one) != shared_digest({"upstream": {"a": 2}})
+    assert shared_sections_digest(one) == shared_sections_digest({"upstream": {"a": 1}, "log": {}})
+    assert shared_sections_digest(one) != shared_sections_digest({"upstream": {"a": 2}})
 
 
 # --- Information that a rollout must not expose ---

@@ -114,7 +114,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     directory, listener = "https://127.0.0.1:1/dir", {"address": ":1", "tls": ordered(tmp_path)}
     config = Config.model_validate({"listener": {"web": listener}, "acme": {"directory": directory}})
     certificates = CertificateStore(wall_time, lambda: None)
-    await certificates.prepare(config)
+    await certificates.preload(config)
     certificates.activate(config)
     group = ClusterMember(str(tmp_path), "a", lambda: None, wall_time)
     one = AcmeManager(group, certificates, lambda: config, lambda: True, wall_time)

@@ -46,7 +46,7 @@ from lb.registry import (
     SetSplits,
     SyncFile,
     VoteOnRollout,
-    encode_member,
+    encode_member_context,
     to_dict,
 )
 from lb.registry.codec import encode_command
@@ -90,10 +90,11 @@ def common(**more: Any) -> dict[str, Any]:
 def test_line_has_the_change_revision_author_and_reason() -> None:
     log = Log()
 
-    assert log.write(PutBackend(**common(key="a:1"))) == (f"audit: app: a:1 added; revision 2 {END}")
-    assert log.write(
-        PatchBackend(**common(key="a:1", fields=BackendFields(weight=3, labels={"zone": "x"})))
-    ) == (f"audit: app: a:1 now has weight 3, labels zone=x; revision 3 {END}")
+    assert log.write(PutBackend(**common(key="a:1"))) == f"audit: app: a:1 added; revision 2 {END}"
+    assert (
+        log.write(PatchBackend(**common(key="a:1", fields=BackendFields(weight=3, labels={"zone": "x"}))))
+        == f"audit: app: a:1 now has weight 3, labels zone=x; revision 3 {END}"
+    )
 
 
 def _over(log: Log) -> EndOverrides:
@@ -143,7 +144,7 @@ def test_every_kind_of_write_has_a_message() -> None:
     lines["renew-lease"] = format_audit_line(renewal)
     lease = log.machine.registry.upstreams["app"].backends["c:1"].lease
     lines["expire-leases"] = log.write(ExpireLeases(at=AT, term=1, due=(("app", "c:1", lease),)))
-    log.member(MemberChange.ADD_LEARNER, encode_member("c", "10.0.0.3:9901", OPS, AT))
+    log.member(MemberChange.ADD_LEARNER, encode_member_context("c", "10.0.0.3:9901", OPS, AT))
     lines["move-member"] = log.write(MoveMember(by=OPS, at=AT, member=7, address="10.0.0.4:9901"))
     lines["remove-upstream"] = log.write(RemoveUpstream(**common(force=True)))
     lines["restore"] = log.write(Restore(by=OPS, at=AT, content=saved))
@@ -201,7 +202,7 @@ def test_rollouts_are_logged() -> None:
 
 def test_membership_changes_are_logged_with_their_author() -> None:
     log = Log(knows_app=False)
-    context = encode_member("c", "10.0.0.3:9901", OPS, AT)
+    context = encode_member_context("c", "10.0.0.3:9901", OPS, AT)
 
     lines = [log.member(what, context) for what in MemberChange]
 

@@ -17,8 +17,8 @@ from lb.config.schema import Config
 from lb.control.backend_sync import (
     MEMORY_FILE,
     UPSTREAMS_MAX,
-    FileMembership,
     FileSyncResult,
+    FileUpstreams,
     LastAppliedStore,
     dry_run_all,
     plan_proposals,
@@ -50,9 +50,9 @@ NEW = Registry("0" * 32)
 TIMES = itertools.count(1_000)
 
 
-def says(version: int = 0, active_min: float = 0.0, **upstreams: str | None) -> FileMembership:
+def says(version: int = 0, active_min: float = 0.0, **upstreams: str | None) -> FileUpstreams:
     """Build a config: `app="a=1 b=3"` sets the backends of `app`, and None omits them."""
-    return FileMembership(
+    return FileUpstreams(
         {name: None if text is None else said(text) for name, text in upstreams.items()},
         version,
         dict.fromkeys(upstreams, active_min),
@@ -104,7 +104,7 @@ class Box:
         self.member = member
         data_dir.mkdir(exist_ok=True)
 
-    def reload(self, file: FileMembership, *, force: bool = False) -> FileSyncResult:
+    def reload(self, file: FileUpstreams, *, force: bool = False) -> FileSyncResult:
         """Reload as if after a restart."""
         memory = LastAppliedStore.open(self.data_dir)
         assert not memory.warning
@@ -154,7 +154,7 @@ def test_config_is_converted_to_registry_input() -> None:
         }
     )
 
-    file = FileMembership.from_config(config)
+    file = FileUpstreams.from_config(config)
 
     assert file.upstreams == {
         "app": (FileBackend("10.0.0.1:80"), FileBackend("10.0.0.2:80", "b", 3, True)),
@@ -277,7 +277,7 @@ def test_new_instance_warns_and_its_later_edits_apply(group: Group, tmp_path: Pa
     Box(group, tmp_path / "a").reload(says(app="a b"))
     new = Box(group, tmp_path / "b", "b")
 
-    assert new.reload(says(app="a=2 b")).differs() == [{"upstream": "app", "backend": "a"}]
+    assert new.reload(says(app="a=2 b")).differing_backends() == [{"upstream": "app", "backend": "a"}]
     assert group.holds() == "a=1 b=1"
     assert new.reload(says(app="a=2 b")).replies == {}
     new.reload(says(app="a=2 b=4"))

@@ -125,7 +125,7 @@ def test_a_bundle_may_have_comments(files: Files) -> None:
 
 async def store_of(files: Files, changes: list[int], patience: float = 0.0) -> CertificateStore:
     store = CertificateStore(lambda: NOW, lambda: changes.append(1), grace_s=patience)
-    await store.prepare(files.config)
+    await store.preload(files.config)
     store.activate(files.config)
     return store
 
@@ -159,7 +159,7 @@ async def test_new_key_pair_is_loaded(files: Files) -> None:
 
 async def test_files_read_by_a_reload_do_not_override_newer_ones(files: Files) -> None:
     store = await store_of(files, [])
-    await store.prepare(files.config)
+    await store.preload(files.config)
     files.put(OTHER)
     await store.poll_files()
     store.activate(files.config)
@@ -169,7 +169,7 @@ async def test_files_read_by_a_reload_do_not_override_newer_ones(files: Files) -
 async def test_one_thread_polls_all_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a thousand names, one thread per file would use a seventh of a core."""
     store = CertificateStore(lambda: NOW, lambda: None)
-    await store.prepare(files.config)
+    await store.preload(files.config)
     store.activate(files.config)
     threads, to_thread = [], asyncio.to_thread
 
@@ -222,7 +222,7 @@ async def test_next_controller_resumes_from_the_worker_snapshot(files: Files) ->
     files.ca.unlink()
     fresh = CertificateStore(lambda: NOW, lambda: None)
     fresh.restore(kept)
-    await fresh.prepare(files.config, lenient=True)
+    await fresh.preload(files.config, lenient=True)
     fresh.activate(files.config)
     assert fresh.current == store.current
     assert "no such file" in str(fresh.status()[0]["error"])
@@ -235,15 +235,15 @@ async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files)
     changes: list[int] = []
     store = CertificateStore(lambda: NOW, lambda: changes.append(1))
     with pytest.raises(BadCertificateError):
-        await store.prepare(files.config)
-    await store.prepare(files.config, lenient=True)
+        await store.preload(files.config)
+    await store.preload(files.config, lenient=True)
     store.activate(files.config)
     plans = build_worker_config(files.config, "a", "lb-0", store.current)
     assert plans.listeners[0].tls == ListenerTls(())
     # No certificate is accepted in the meantime, not even one from a system CA.
     assert plans.upstreams[0].tls.ca not in {"", *store.current.parts}
-    assert store.probe_context(files.config, "app").cert_store_stats()["x509"] == 0
-    assert store.probe_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
+    assert store.probe_tls_context(files.config, "app").cert_store_stats()["x509"] == 0
+    assert store.probe_tls_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
     assert all("no such file" in str(each["error"]) for each in store.status())
 
     files.cert.write_bytes(cert)
@@ -262,7 +262,7 @@ async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) ->
     assert store.current is before
     assert "expired at 2001-01-01" in str(store.status()[0]["error"])
     assert "the previous version stays in use until 3000" in str(store.status()[0]["trouble"])
-    await store.prepare(files.config)  # It does not make a reload fail.
+    await store.preload(files.config)  # It does not make a reload fail.
     store.activate(files.config)
     assert store.current == before
     alone = await store_of(files, [])  # It is served if there is no other.
@@ -272,7 +272,7 @@ async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) ->
 async def test_not_yet_valid_certificate_waits_for_its_start_date(files: Files) -> None:
     now, day = [NOW], 86_400
     store = CertificateStore(lambda: now[0], lambda: None, grace_s=0.0)
-    await store.prepare(files.config)
+    await store.preload(files.config)
     store.activate(files.config)
     before = store.current
     begins = datetime.fromtimestamp(NOW + day, UTC)
@@ -317,7 +317,7 @@ async def test_expired_certificate_is_logged_even_if_a_reload_saw_it_first(
 ) -> None:
     store = await store_of(files, [], patience=0.0)
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
-    await store.prepare(files.config)
+    await store.preload(files.config)
     store.activate(files.config)
     await store.poll_files()
     await store.poll_files()
@@ -328,7 +328,7 @@ async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptu
     ends = read_cert_and_key(str(files.cert), str(files.key)).not_after
     now = ends - 5 * 86_400
     store = CertificateStore(lambda: now, lambda: None)
-    await store.prepare(files.config)
+    await store.preload(files.config)
     store.activate(files.config)
     await store.poll_files()
     await store.poll_files()
@@ -424,7 +424,7 @@ async def test_previous_config_can_be_restored(files: Files) -> None:
     """A reload that drops a certificate fails after its files were loaded."""
     store = await store_of(files, [])
     before = store.current
-    await store.prepare(Config())
+    await store.preload(Config())
     store.activate(Config())
     store.activate(files.config)
     assert store.current == before

@@ -17,10 +17,10 @@ from lb.control.publisher import SnapshotPublisher
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import ProbeTarget
 from lb.health.prober import ProbeTargets
-from lb.ipc.channel import make_channel
+from lb.ipc.channel import make_channel_sockets
 from lb.ipc.config_snapshot import SnapshotBuilder
 from lb.registry import Actor, BackendFields, PutBackend, Registry, UpstreamEntry, apply
-from lb.telemetry.metrics import create_memory
+from lb.telemetry.metrics import create_metrics_memory
 
 CONFIG = '[upstream.app]\nbackends = []\nhealth = { type = "tcp" }\n'
 
@@ -90,12 +90,12 @@ async def test_counter_threads_do_not_modify_snapshot_sources() -> None:
     found: list[float] = []
 
     async def work() -> None:
-        controller._supervisor.on_metrics({"slots": [-1]}, [create_memory()])
+        controller._supervisor.on_counter_fds({"slots": [-1]}, [create_metrics_memory()])
         reading = await asyncio.to_thread(controller._supervisor.read_counters().new_snapshot)
         found.append(reading.total("lb_requests_total"))
 
     controller._run = work
-    ours, theirs = make_channel()
+    ours, theirs = make_channel_sockets()
     with ours:
         await controller.main(theirs.detach())
     assert found == [0.0]

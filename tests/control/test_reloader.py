@@ -24,7 +24,7 @@ from lb.control.active_config import ActiveConfig
 from lb.control.backend_sync import LastAppliedStore
 from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher
-from lb.control.reloader import RELOADS_MAX, Reloader, ReloaderDeps, keep_restart_keys
+from lb.control.reloader import RELOADS_MAX, Reloader, ReloaderDeps, keep_restart_only_settings
 from lb.control.supervisor_client import SupervisorClient
 from lb.discovery.dns import DnsAnswer, NoSuchNameError
 from lb.discovery.resolver import Resolver
@@ -200,7 +200,7 @@ async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) 
             "upstream.app.backends + 10.0.0.3:80",
         ]
         assert (reply["refused"], reply["stale"]) == ([], [])
-        assert reply["edition"] == house.publisher.acked_number(0)
+        assert reply["edition"] == house.publisher.acked_snapshot_number(0)
         assert "pending" not in reply
         assert house.reloader.active.generation == 2
 
@@ -497,7 +497,7 @@ def test_the_restart_keys_of_a_config_are_kept(tmp_path: Path) -> None:
     path.write_text(FILE + '\n[admin]\naddress = "127.0.0.1:1"\nhosts = ["a.example"]\n')
     running = load(str(path), {}).config
     path.write_text(FILE + '\n[admin]\naddress = "127.0.0.1:2"\nhosts = ["b.example"]\n')
-    kept = keep_restart_keys(running, load(str(path), {}).config)
+    kept = keep_restart_only_settings(running, load(str(path), {}).config)
     assert kept.admin.address == "127.0.0.1:1"
     assert kept.admin.hosts == ["b.example"]
 

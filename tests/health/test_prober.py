@@ -119,10 +119,10 @@ async def test_first_probe_is_sent_immediately_and_decides() -> None:
         scene.script.answers["10.0.0.2:80"] = GOOD
         scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
         assert scene.state() is Health.CHECKING
-        assert scene.prober.count_pending() == 2
+        assert scene.prober.count_awaiting_first_result() == 2
         await scene.until(lambda: scene.state() is Health.STARTING)
         await scene.until(lambda: scene.state("10.0.0.2:80") is Health.HEALTHY)
-        assert scene.prober.count_pending() == 0
+        assert scene.prober.count_awaiting_first_result() == 0
         seen = scene.known()
         assert seen.health is Health.UNHEALTHY
         assert seen.last_check is not None
@@ -145,7 +145,7 @@ async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> Non
         scene.prober.update([first])
         [watch] = scene.prober._states.values()
         checkup, watch.health = watch.health, cast(Any, Meanwhile())
-        assert scene.prober.count_pending() == 1
+        assert scene.prober.count_awaiting_first_result() == 1
         watch.health = checkup
 
 
@@ -159,8 +159,8 @@ async def test_many_healthy_transitions_are_logged_as_a_count(
         scene.script.answers[ill.address] = BAD
         many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
         scene.prober.update([*many, ill])
-        await scene.until(lambda: scene.prober.count_pending() == 0)
-        scene.prober._log_suppressed()  # The prober calls this itself when the interval ends.
+        await scene.until(lambda: scene.prober.count_awaiting_first_result() == 0)
+        scene.prober._log_suppressed_recoveries()  # The prober calls this itself when the interval ends.
 
     assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.RECOVERY_LOGS_MAX
     assert f"{200 - probers.RECOVERY_LOGS_MAX} more backends are healthy" in caplog.messages

@@ -20,7 +20,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    name_bit,
+    name_hash_bit,
 )
 from lb.http1.fast_parser import parse_request_fast, parse_response_fast
 from lb.http1.parser import (
@@ -68,7 +68,9 @@ def facts(head: RequestHead) -> dict[str, object]:
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
     """Return whether every forwarded header has its name bit set, regardless of case."""
     names = [line.partition(b":")[0] for line in fields.forwarded.split(b"\r\n")[1:]]
-    return all(fields.names & name_bit(name[0], len(name)) for each in names for name in (each, each.lower()))
+    return all(
+        fields.names & name_hash_bit(name[0], len(name)) for each in names for name in (each, each.lower())
+    )
 
 
 def compare(data: bytes) -> bool:

@@ -24,7 +24,7 @@ from lb.http1.forwarding import (
     build_request_headers,
     encode_head_cached,
     encode_response_head,
-    response_framing,
+    response_framing_line,
 )
 from lb.http1.parser import parse_request_fields, parse_request_head, parse_response_fields, validate_request
 from lb.http1.start_lines import parse_request_line, parse_status_line, validate_partial_request
@@ -130,7 +130,7 @@ def test_invalid_content_length_is_rejected(value: bytes) -> None:
 def test_equal_response_content_lengths_are_merged() -> None:
     read = parse_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 42\r\n")
 
-    assert response_framing(200, read, minor=1, until_close=False) == b"\r\nContent-Length: 42"
+    assert response_framing_line(200, read, minor=1, until_close=False) == b"\r\nContent-Length: 42"
     with pytest.raises(BackendError):
         parse_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 43\r\n")
 

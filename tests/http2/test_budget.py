@@ -108,7 +108,7 @@ class Peer(MemoryAccount):
 
     def shed_memory(self, size: int) -> None:
         self.engine.discard()
-        self.engine.release_budget()
+        self.engine.close_and_refund()
         self.closed = True
 
     def step(self, rng: random.Random) -> None:

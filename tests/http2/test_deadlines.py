@@ -57,19 +57,19 @@ def test_which_failures_are_due_to_a_deadline() -> None:
 
 def test_a_miss_counts_only_if_another_backend_meets_the_same_deadline() -> None:
     missed = MissedDeadlines()
-    assert missed.is_miss_excused("a", b"/x", 2.0, 0.0, outcome=504)
+    assert missed.record_miss_is_excused("a", b"/x", 2.0, 0.0, outcome=504)
     missed.record_success("b", b"/x", 2.0, 1.0)
 
-    assert not missed.is_miss_excused("a", b"/x", 2.0, 2.0, outcome=504)
-    assert missed.is_miss_excused("a", b"/other", 2.0, 2.0, outcome=504)
-    assert missed.is_miss_excused("a", b"/x", 1.0, 2.0, outcome=504)
-    assert missed.is_miss_excused("a", b"/x", 2.0, 2.0 + EVIDENCE_S, outcome=504)
-    assert missed.is_miss_excused("b", b"/x", 2.0, 3.0, outcome=504)
-    assert missed.is_miss_excused("a", b"/x", 2.0, 3.0, outcome=504), "b has missed it too"
+    assert not missed.record_miss_is_excused("a", b"/x", 2.0, 2.0, outcome=504)
+    assert missed.record_miss_is_excused("a", b"/other", 2.0, 2.0, outcome=504)
+    assert missed.record_miss_is_excused("a", b"/x", 1.0, 2.0, outcome=504)
+    assert missed.record_miss_is_excused("a", b"/x", 2.0, 2.0 + EVIDENCE_S, outcome=504)
+    assert missed.record_miss_is_excused("b", b"/x", 2.0, 3.0, outcome=504)
+    assert missed.record_miss_is_excused("a", b"/x", 2.0, 3.0, outcome=504), "b has missed it too"
 
     missed.record_success("b", b"/x", 0.02, 4.0)
-    assert missed.is_miss_excused("a", b"/x", 0.02, 4.0, outcome=504), "it may merely be slower"
-    assert not missed.is_miss_excused("a", b"/x", 0.02, 4.0, outcome=503)
+    assert missed.record_miss_is_excused("a", b"/x", 0.02, 4.0, outcome=504), "it may merely be slower"
+    assert not missed.record_miss_is_excused("a", b"/x", 0.02, 4.0, outcome=503)
 
 
 def let_the_deadline_pass() -> None:

@@ -11,7 +11,7 @@ import pytest
 from lb.http.cache_policy import parse_cache_request
 from lb.http.conditional import evaluate_conditions, request_conditions
 from lb.http.message import RequestFields
-from lb.http.static_paths import accepted_encodings, is_hidden, wants_page
+from lb.http.static_paths import accepted_encodings, is_hidden, wants_fallback_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
 from lb.proxy.static.file_cache import FileCache, MissingFile
@@ -97,7 +97,7 @@ def test_event_loop_avoids_lookups_in_directories_that_may_be_uncached(tmp_path:
 )
 def test_fallback_is_for_pages_only(name: str, accept: str, destination: str, page: bool) -> None:
     values = [[each.encode()] if each else [] for each in (accept, destination)]
-    assert wants_page(name, values[0], values[1], {"usdz": "model/vnd.usdz+zip"}) == page
+    assert wants_fallback_page(name, values[0], values[1], {"usdz": "model/vnd.usdz+zip"}) == page
 
 
 @pytest.mark.parametrize(

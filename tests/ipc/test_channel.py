@@ -43,7 +43,7 @@ class Ear:
 
 
 async def test_a_message_brings_its_descriptors() -> None:
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     here, there = Ear(ours), Ear(theirs)
     fd = channel.write_sealed_memfd("edition", b"seven")
     here.channel.send("edition", [fd], number=7)
@@ -59,7 +59,7 @@ async def test_a_message_brings_its_descriptors() -> None:
 
 async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
     """Otherwise a worker full of clients could not receive a new controller and become ready."""
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     here, there = Ear(ours), Ear(theirs, channel.SPARE_FDS)
     fds, used = [channel.write_sealed_memfd("edition", b"seven")] * 3, list[int]()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -81,7 +81,7 @@ async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
 
 
 async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     here = Ear(ours)
     filler = "x" * 60_000
     for number in range(20):  # This exceeds the socket buffer before the peer reads.
@@ -100,7 +100,7 @@ async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
 
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "CHANNEL_QUEUE_MAX", 3)
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     here = Ear(ours)
     for _ in range(30):
         here.channel.send("filler", filler="x" * 60_000)
@@ -109,7 +109,7 @@ async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyP
 
 
 async def test_messages_sent_before_a_close_are_delivered() -> None:
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     there = Ear(theirs)
     here = Ear(ours)
     here.channel.send("hello", slot=1)
@@ -120,7 +120,7 @@ async def test_messages_sent_before_a_close_are_delivered() -> None:
 
 
 async def test_oversized_message_is_an_internal_error() -> None:
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     here = Ear(ours)
     with pytest.raises(InternalError):
         here.channel.send("big", text="x" * channel.MESSAGE_BYTES_MAX)
@@ -154,7 +154,7 @@ def test_oversized_frame_is_refused() -> None:
 
 
 async def test_stream_carries_frames_and_reports_its_close() -> None:
-    ours, theirs = channel.make_stream()
+    ours, theirs = channel.make_stream_sockets()
     got: list[Frame] = []
     arrived, ended = asyncio.Event(), asyncio.Event()
 

@@ -9,7 +9,7 @@ import pytest
 from lb.config.schema import Config
 from lb.discovery.admin_guard import AdminEndpoints, AdminEndpointTracker
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.ipc.endpoints import BackendRow, allowed_endpoints, denied_endpoints
+from lb.ipc.endpoints import BackendRow, allowed_endpoints, explain_endpoint_denial
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [
@@ -99,7 +99,7 @@ def test_every_resolved_address_of_a_name_is_checked() -> None:
     assert allowed_endpoints(row, {"app.example:80": (good, bad)}, ()) == (good,)
     assert allowed_endpoints(row, {"app.example:80": (bad,)}, ()) == ()
     entry = BackendEntry("app.example:80", ChangeStamp(Actor(), 1, 1.0), networks=())
-    assert bad in denied_endpoints(None, entry, {"app.example:80": (bad,)}, ()).reason
+    assert bad in explain_endpoint_denial(None, entry, {"app.example:80": (bad,)}, ()).reason
     assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, ()) == (bad,)
     assert allowed_endpoints(row._replace(networks=None), {"app.example:80": (bad,)}, [bad]) == ()
     assert allowed_endpoints(row._replace(from_file=True), {"app.example:80": (bad,)}, [bad]) == (bad,)

@@ -23,7 +23,7 @@ from lb.proxy import access_log
 from lb.proxy.access_log import AccessLogWriter
 from lb.telemetry import line_writer
 from lb.telemetry.line_writer import LineWriter, pack_lines
-from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 from lb.telemetry.record import Record
 from telemetry.records import record
 from waiting import until
@@ -31,7 +31,7 @@ from waiting import until
 
 @pytest.fixture
 def meters() -> Iterator[MetricsWriter]:
-    descriptor = create_memory()
+    descriptor = create_metrics_memory()
     meters = MetricsWriter(descriptor)
     yield meters
     meters.close()
@@ -475,7 +475,7 @@ def test_chunks_are_small_and_contain_whole_lines(sizes: list[int]) -> None:
 
 
 def test_lost_lines_show_in_the_metrics() -> None:
-    descriptor = create_memory()
+    descriptor = create_metrics_memory()
     log = open_log(MetricsWriter(descriptor), "/dev/full")
     log.append(record())
     log.close()

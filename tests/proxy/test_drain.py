@@ -9,7 +9,7 @@ from itertools import pairwise
 from time import monotonic
 
 from http2.harness import connect
-from lb.proxy.clients.drain import CLOSE_END, CLOSE_START, ConnectionDrainer, connections_allowed
+from lb.proxy.clients.drain import CLOSE_END, CLOSE_START, ConnectionDrainer, max_remaining_connections
 from wire.harness import (
     GET,
     Connection,
@@ -34,12 +34,12 @@ def ask(sock: socket.socket, octets: bytes = GET) -> bytes:
 
 
 def test_connections_stay_for_half_the_drain_then_close_evenly() -> None:
-    steps = [connections_allowed(20_000, at / 1000) for at in range(1001)]
+    steps = [max_remaining_connections(20_000, at / 1000) for at in range(1001)]
     assert steps[: int(CLOSE_START * 1000) + 1] == [20_000] * (int(CLOSE_START * 1000) + 1)
     assert steps[int(CLOSE_END * 1000) :] == [0] * (1001 - int(CLOSE_END * 1000))
     most = max(before - after for before, after in pairwise(steps))
     assert most <= 20_000 / ((CLOSE_END - CLOSE_START) * 1000) + 2
-    assert connections_allowed(1, 0.6) == 0
+    assert max_remaining_connections(1, 0.6) == 0
 
 
 def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> None:
@@ -59,7 +59,7 @@ def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> 
         assert stay(CLOSE_START) == 12
         assert b"Connection: close" in ask(socks[0], POST)
         for share in (CLOSE_START, 0.6, 0.7, 0.8, CLOSE_END):
-            assert stay(share) == min(11, connections_allowed(12, share))
+            assert stay(share) == min(11, max_remaining_connections(12, share))
         assert all(read_all(sock) == b"" for sock in socks)
 
 

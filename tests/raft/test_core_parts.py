@@ -100,9 +100,9 @@ def test_retained_log_is_bounded_by_count_and_bytes(
 ) -> None:
     log = MemoryLog(entries("111111", 5), Snapshot(SnapMeta(4, 1), b""))
 
-    assert log.trailing_start_index(up_to, count, max_bytes) == place
+    assert log.retained_tail_start(up_to, count, max_bytes) == place
     two = 2 * entries("1")[0].size
-    assert log.trailing_start_index(up_to, 9, two) == max(up_to - 2, 4)
+    assert log.retained_tail_start(up_to, 9, two) == max(up_to - 2, 4)
 
 
 def test_unstable_tail_overrides_entries_on_disk() -> None:

@@ -25,9 +25,9 @@ from lb.storage.wal import (
     WalReplay,
     checksum,
     decode_records,
+    decode_segment_header,
     encode_frame,
     encode_records,
-    open_segment,
     read_frames,
     read_segment,
     segment_name,
@@ -319,7 +319,7 @@ def test_the_frames_before_damage_can_still_be_shown() -> None:
     disk = three_frames()
     name = segments(disk)[-1]
     disk.flip(name, frames_of(disk)[2].offset + FRAME_HEADER_BYTES)
-    segment = open_segment(name, disk.read(name), None)
+    segment = decode_segment_header(name, disk.read(name), None)
 
     with pytest.raises(CorruptLog):
         read_frames(segment, disk.read(name), last=True)

@@ -15,7 +15,7 @@ from lb.registry import (
     UnknownCommandError,
     apply,
     apply_member_change,
-    encode_member,
+    encode_member_context,
     find_member,
     registry_from_dict,
     state_hash,
@@ -28,7 +28,7 @@ ADDRESS = "10.0.0.1:9901"
 
 
 def context(name: str = "", address: str = "") -> bytes:
-    return encode_member(name, address, BY, 2_000.0)
+    return encode_member_context(name, address, BY, 2_000.0)
 
 
 def test_a_member_is_added_promoted_and_removed() -> None:
@@ -71,7 +71,7 @@ def test_unreadable_membership_change_raises(what: str, data: bytes) -> None:
 def test_member_entry_with_a_long_note_stays_within_its_size_limit() -> None:
     by = Actor(token="t" * 63, member="m" * 63, note="\U0001f980" * 1_000)
 
-    assert len(encode_member("n" * 63, "a" * 300, by, 1e10 / 3)) < 4_096
+    assert len(encode_member_context("n" * 63, "a" * 300, by, 1e10 / 3)) < 4_096
 
 
 def test_members_are_part_of_the_plain_form_and_of_the_hash() -> None:
@@ -89,7 +89,9 @@ def test_a_registry_of_a_newer_level_is_not_read() -> None:
 
 
 def test_a_member_that_moved_is_found_at_its_new_address() -> None:
-    registry = apply_member_change(Registry(id="g"), "add", 7, encode_member("a", "h:1", Actor(), 1.0))
+    registry = apply_member_change(
+        Registry(id="g"), "add", 7, encode_member_context("a", "h:1", Actor(), 1.0)
+    )
     move = MoveMember(member=7, address="h:2", by=Actor(member="a"), at=2.0)
 
     after, reply = apply(registry, move)
@@ -114,6 +116,6 @@ def test_address_change_of_an_unknown_member_is_refused() -> None:
 
 def test_incremental_hash_equals_the_hash_of_the_whole_state() -> None:
     """Members running other versions hash the state in one piece."""
-    member = encode_member("ä", "h:1", Actor(), 1.0)
+    member = encode_member_context("ä", "h:1", Actor(), 1.0)
     for registry in (Registry(id="g"), apply_member_change(with_backends(A), "add", 7, member)):
         assert state_hash(registry) == digest(to_dict(registry))

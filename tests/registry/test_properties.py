@@ -49,7 +49,7 @@ from lb.registry import (
     apply_member_change,
     decode_command,
     encode_command,
-    encode_member,
+    encode_member_context,
     registry_from_dict,
     state_hash,
     to_dict,
@@ -186,7 +186,7 @@ BY_REVISION = (VoteOnRollout, EndRollout, ExpireRollout)
 CHANGES_OF_MEMBERS = st.tuples(
     st.sampled_from(["add", "promote", "remove"]),
     st.integers(1, 3),
-    st.builds(encode_member, st.sampled_from(["a", "b"]), st.just(A), st.just(Actor()), st.just(1.0)),
+    st.builds(encode_member_context, st.sampled_from(["a", "b"]), st.just(A), st.just(Actor()), st.just(1.0)),
 )
 
 

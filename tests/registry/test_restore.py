@@ -35,7 +35,7 @@ from lb.registry import (
     SyncFile,
     apply,
     apply_member_change,
-    encode_member,
+    encode_member_context,
     to_dict,
 )
 from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
@@ -119,7 +119,7 @@ def test_restore_is_possible_into_an_empty_registry_of_another_group() -> None:
 
 def test_restore_keeps_id_members_level_and_answers() -> None:
     saved = with_backends(A)
-    member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
+    member = encode_member_context("a", "10.0.0.1:9901", BY, 1.0)
     later = apply_member_change(apply_accepted(saved, put(B, idempotency_key="k")), "add", 7, member)
 
     restored = apply_accepted(later, restore(backup(saved) | {"id": "f" * 32}))
@@ -184,7 +184,7 @@ STAY = {  # Fields that a restore leaves unchanged, with reasons.
 def full() -> Registry:
     """Return a registry with data of every kind. Extend it when a kind is added."""
     rolled_out = Rollout(2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()})
-    member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
+    member = encode_member_context("a", "10.0.0.1:9901", BY, 1.0)
     before = replace(with_backends(A), rollouts=(rolled_out,), removed=(9,))
     return apply_accepted(
         replace(apply_member_change(before, "add", 7, member), moved="", election="paxos"),

@@ -88,8 +88,8 @@ class Landlord:
         if node.role is not Role.LEADER:
             return b""
         now = self._seconds(self._agenda.now)
-        due = self.clocks.is_due(registry, now)
-        command = self.clocks.expire_leases(now, "", wall) if due else None
+        due = self.clocks.poll_expiry_due(registry, now)
+        command = self.clocks.lease_expiry_command(now, "", wall) if due else None
         if command is None:
             return b""
         if now < self._since + TTL:

@@ -106,8 +106,8 @@ class Keeper:
         """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
         if node.role is not Role.LEADER or self.now() < self._next:
             return b""
-        due = self.clocks.is_due(self._member.machine.registry, self.now())
-        command = self.clocks.expire_locks(self.now(), "", wall) if due else None
+        due = self.clocks.poll_expiry_due(self._member.machine.registry, self.now())
+        command = self.clocks.lock_expiry_command(self.now(), "", wall) if due else None
         if command is None:
             return b""
         self._next = self.now() + AGAIN

@@ -32,7 +32,7 @@ from lb.raft.messages import (
     Snapshot,
 )
 from lb.raft.node import Node
-from lb.registry import encode_member, required_level
+from lb.registry import encode_member_context, required_level
 from simulator.clients import Client, No
 from simulator.disks import Disk, DiskFailedError
 from simulator.leases import Landlord, Tenant
@@ -485,7 +485,7 @@ class Member:
         self._log.put_snapshot(own)
         self._world.tally.seen["snapshots taken"] += 1
         self._point("before compacting")
-        index = self.node.compact(max(own.meta.index - keep, 0))
+        index = self.node.prepare_compaction(max(own.meta.index - keep, 0))
         self._log.compact(index)
         self._point("while compacting")
         self.disk.compact(index)
@@ -609,7 +609,7 @@ class Member:
     def change(self, what: MemberChange, number: int) -> None:
         """Request a membership change."""
         if self.node is not None and not self.paused:
-            context = encode_member(f"m{number}", address_of(number), BY_SIMULATOR, self.wall)
+            context = encode_member_context(f"m{number}", address_of(number), BY_SIMULATOR, self.wall)
             self._do(self._change, ConfChange(what, number, context))
 
     def _change(self, change: ConfChange) -> None:

@@ -36,7 +36,7 @@ def started(fork_server: ForkServer, theirs: socket.socket) -> Process:
 
 def works_and_ends(fork_server: ForkServer) -> bool:
     """Start a worker that exits immediately; return whether it was forked."""
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     with ours:
         ours.settimeout(60.0)
         child = started(fork_server, theirs)
@@ -52,7 +52,7 @@ def test_forked_child_looks_like_an_executed_process(fork_server: ForkServer) ->
 
 
 def test_signal_that_killed_a_child_is_reported(fork_server: ForkServer) -> None:
-    ours, theirs = channel.make_channel()
+    ours, theirs = channel.make_channel_sockets()
     with ours:
         child = started(fork_server, theirs)
         child.kill()

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from lb.ipc.channel import close_fds, make_channel
+from lb.ipc.channel import close_fds, make_channel_sockets
 from lb.supervisor.state import Phase
 from lb.supervisor.upgrade_new import DUPLICATE_STOP_S, Takeover
 
@@ -41,7 +41,7 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
     instance.predecessor_until = None
     stopping = SimpleNamespace(stop_now=lambda: said.append("stop now"))
     upgrading = SimpleNamespace(is_done=False)
-    old, new = make_channel()
+    old, new = make_channel_sockets()
     with closing(old):
         parts = (instance, None, None, stopping, upgrading)
         taking = Takeover(new.detach(), *cast(Any, parts))
@@ -60,7 +60,7 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     instance.slots, instance.predecessor_until = [None] * 4, None
     stopping = SimpleNamespace(drain_for_handover=left.append)
     control = SimpleNamespace(hand_over=lambda *_: None)
-    old, new = make_channel()
+    old, new = make_channel_sockets()
     with closing(old):
         upgrading = SimpleNamespace(is_done=False)
         parts = (instance, None, control, stopping, upgrading)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.telemetry.local_counters import LocalCounters, SlotCache
-from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter, create_memory
+from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter, create_metrics_memory
 
 SECONDS = st.sampled_from(BOUNDS) | st.floats(0.0, 20.0)
 ANSWER = st.tuples(st.integers(2, 4), SECONDS)
@@ -20,7 +20,7 @@ ANSWER = st.tuples(st.integers(2, 4), SECONDS)
 def test_each_response_is_counted_once_by_status_class_and_duration(
     ticks: list[list[tuple[int, float]]],
 ) -> None:
-    memory = create_memory()
+    memory = create_metrics_memory()
     meters = MetricsWriter(memory)
     os.close(memory)
     labels = {"upstream": "app", "backend": "a"}

@@ -23,14 +23,14 @@ from lb.support.linux import create_memfd
 from lb.telemetry import metrics
 from lb.telemetry.exposition import OPENMETRICS, make_family, render_metrics, standard_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label
-from lb.telemetry.metrics import BOUNDS, SUM, Histogram, MetricsSnapshot, MetricsWriter, create_memory
+from lb.telemetry.metrics import BOUNDS, SUM, Histogram, MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 REQUESTS = {"listener": "web", "route": "api", "upstream": "app", "method": "GET", "code": "200"}
 
 
 @pytest.fixture
 def memory() -> Iterator[int]:
-    descriptor = create_memory()
+    descriptor = create_metrics_memory()
     yield descriptor
     os.close(descriptor)
 
@@ -83,7 +83,7 @@ def test_concurrent_readers_get_complete_results(
 
 
 def test_worker_counts_are_summed(memory: int) -> None:
-    other = create_memory()
+    other = create_metrics_memory()
     for block, count in ((memory, 3), (other, 4)):
         meters = MetricsWriter(block)
         meters.view[meters.counter("lb_requests_total", **REQUESTS)] += count
@@ -93,7 +93,7 @@ def test_worker_counts_are_summed(memory: int) -> None:
     reading = MetricsSnapshot([memory])
     assert reading.total("lb_requests_total") == 3
 
-    other = create_memory()
+    other = create_metrics_memory()
     MetricsWriter(other).view[MetricsWriter(other).counter("lb_requests_total", **REQUESTS)] += 4
     reading = MetricsSnapshot([memory, other])
     os.close(other)
@@ -237,7 +237,7 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
             meters.view[meters.gauge("lb_backend_ejected", upstream="app", backend=backend)] = 1
         meters.set_live_owners(present, now)
         now += 400.0
-        meters.sweep(now)
+        meters.free_expired_series(now)
         if wave == 5:
             high_water = meters.view[metrics.END]
     reading = MetricsSnapshot([memory])
@@ -255,12 +255,12 @@ def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int)
     slot = backend_slot(meters, "a")
     meters.view[slot] += 1
     meters.set_live_owners(set(), 0.0)
-    meters.sweep(599.0)
+    meters.free_expired_series(599.0)
     meters.set_live_owners({("backend", "app", "a")}, 599.0)
-    meters.sweep(10_000.0)
+    meters.free_expired_series(10_000.0)
     assert backend_slot(meters, "a") == slot
     meters.set_live_owners(set(), 20_000.0)
-    meters.sweep(20_600.0)
+    meters.free_expired_series(20_600.0)
     assert MetricsSnapshot([memory]).total("lb_backend_requests_total") == 0
 
 
@@ -268,9 +268,9 @@ def test_successor_expires_series_of_its_predecessor(memory: int) -> None:
     backend_slot(MetricsWriter(memory), "gone")
     after = MetricsWriter(memory)
     after.set_live_owners(set(), 100.0)
-    after.sweep(699.0)
+    after.free_expired_series(699.0)
     assert ("gone",) in MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend")
-    after.sweep(701.0)
+    after.free_expired_series(701.0)
     assert MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend") == {}
 
 
@@ -289,7 +289,7 @@ def test_retired_series_are_limited_by_the_number_of_live_ones(memory: int) -> N
     for build in range(20):
         names = set[metrics.OwnerKey]().union(*(count_route(meters, f"{build}-{i}") for i in range(30)))
         meters.set_live_owners(names, float(build))
-        while meters.sweep(float(build)):
+        while meters.free_expired_series(float(build)):
             pass
     routes = MetricsSnapshot([memory]).sum_by("lb_requests_total", "route")
     assert {name for (name,) in routes} >= {f"19-{i}" for i in range(30)}
@@ -327,12 +327,12 @@ def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) 
     living: set[metrics.OwnerKey] = {("upstream", "app")}
     for names, count in ((living, 1), (set[metrics.OwnerKey](), 0)):
         meters.set_live_owners(names, 0.0)
-        meters.sweep(2 * metrics.REMOVED_TTL_S)
+        meters.free_expired_series(2 * metrics.REMOVED_TTL_S)
         assert MetricsSnapshot([memory]).total("lb_failures_total", upstream="app") == count
 
 
 def test_counts_from_before_an_upgrade_last_while_their_route_exists(memory: int) -> None:
-    former = metrics.create_memory()
+    former = metrics.create_metrics_memory()
     try:
         before, now = MetricsWriter(former), MetricsWriter(memory)
         names = count_route(before, "stays") | {("route", "other")}

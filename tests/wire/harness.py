@@ -23,7 +23,7 @@ from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_memory
+from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
 
 DEADLINE_S = 30.0
@@ -63,7 +63,7 @@ class Proxy:
         material: dict[str, bytes] | None = None,
     ) -> None:
         self.errors: list[dict[str, Any]] = []
-        self._memory = create_memory()
+        self._memory = create_metrics_memory()
         self.reading = MetricsSnapshot([self._memory])
         self._loop = uvloop.new_event_loop()
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))

@@ -311,7 +311,7 @@ def test_background_fetch_is_aborted(how: str) -> None:
             proxy.call(lambda: config.cache.set_memory_limit(0))
         else:
             proxy.install(endpoints=[])
-            proxy.call(lambda: config.abort_backend_requests("app", origin.address))
+            proxy.call(lambda: config.schedule_backend_abort("app", origin.address))
         await_background(proxy)
         assert proxy.running == 0
         assert not any(slot.fetches for slot in config.cache.store.slots.values())

@@ -26,7 +26,7 @@ from lb.http.headers import Headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, cookie_value
 from lb.http.paths import normalise_aggressively, normalise_path, percent_decode
-from lb.http.static_paths import accepted_encodings, resolve_file_name, wants_page
+from lb.http.static_paths import accepted_encodings, resolve_file_name, wants_fallback_page
 from lb.http1 import parser as heads
 from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedBody, FramingError
 from lb.http1.parser import CONNECTION_OPTIONS_MAX, parse_request_head
@@ -130,7 +130,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "Accept of parameters": lambda: late(b"Accept: " + many(b"text/;")),
     "Prefer": lambda: late(b"Prefer: " + many(b"await=")),
     "a path that may be an API's": lambda: late(target=many(b"/", LINE_BYTES)),
-    "Accept for a missing file": calling(wants_page, "a", [many(b",")], [], {}),
+    "Accept for a missing file": calling(wants_fallback_page, "a", [many(b",")], [], {}),
     "Accept-Encoding for a file": lambda: lambda: accepted_encodings([many(b","), b"%d" % next(NUMBERS)]),
     "Cache-Groups": calling(parse_cache_tags, b'\r\nCache-Groups: "' + many(b'\\"', LINE_BYTES)),
     "Connection": calling(read, b"Connection: " + many(b",")),

@@ -247,5 +247,5 @@ def test_requests_to_a_removed_backend_can_be_aborted() -> None:
         client.sendall(GET)
         until(lambda: origin.requests, "the request")
         proxy.install(endpoints=[])
-        proxy.call(lambda: proxy.server.config.abort_backend_requests("app", origin.address))
+        proxy.call(lambda: proxy.server.config.schedule_backend_abort("app", origin.address))
         assert b" 503 " in client.recv(65536)

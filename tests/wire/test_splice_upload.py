@@ -14,7 +14,7 @@ from typing import cast
 
 import pytest
 
-from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_available
+from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
 from lb.proxy.clients.head_reader import HEAD_BUFFER
 from wire.harness import (
     DEADLINE_S,
@@ -152,11 +152,11 @@ def test_bytes_that_a_full_socket_rejects_are_returned_and_not_leaked() -> None:
         with suppress(BlockingIOError):
             while True:
                 full += sink.send(bytes(4096))
-        taken, untaken = splice_available(transport(source), transport(sink), 40_000)
+        taken, untaken = splice_pending_bytes(transport(source), transport(sink), 40_000)
         assert 0 < taken <= 40_000
         assert untaken == BODY[:taken]
         while full:
             full -= len(far.recv(full))
-        more, untaken = splice_available(transport(source), transport(sink), 60_000)
+        more, untaken = splice_pending_bytes(transport(source), transport(sink), 60_000)
         assert far.recv(60_000) == BODY[taken : taken + more]
         assert untaken == b""

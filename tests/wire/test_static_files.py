@@ -212,8 +212,8 @@ def test_gzip_file_that_is_too_large_to_compare_must_record_the_right_size(
     monkeypatch.setattr(precompressed, "COMPARED_BYTES_MAX", 1)
     (folder / "a.css.gz").write_bytes(gzip.compress(CSS))
     copy, original = (OpenFile(os.open(folder / name, os.O_RDONLY)) for name in ("a.css.gz", "a.css"))
-    assert precompressed.compare_content("gzip", copy, original, len(CSS)) is None
-    assert precompressed.compare_content("gzip", copy, original, len(CSS) + 1) is False
+    assert precompressed.decompresses_to_original("gzip", copy, original, len(CSS)) is None
+    assert precompressed.decompresses_to_original("gzip", copy, original, len(CSS) + 1) is False
 
 
 def test_download_of_a_huge_file_resumes_in_a_new_worker(folder: Path) -> None:

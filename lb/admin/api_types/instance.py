@@ -4,7 +4,7 @@ from typing import Annotated, NotRequired, Required, TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
 from lb.admin.api_types.registry import Change, ChangeStamp, Latency, LockHolder, UnixTime
-from lb.admin.json_schema import Keywords
+from lb.admin.json_schema import SchemaKeywords
 from lb.admin.problems import PROBLEM_KINDS
 from lb.config import diagnostics
 from lb.support.json_types import JsonDict
@@ -280,7 +280,7 @@ class Problem(ProblemExtensions):
     """An error, as RFC 9457 problem details. `code` determines the optional fields."""
 
     type: str
-    code: Annotated[str, Keywords(enum=list(PROBLEM_KINDS))]
+    code: Annotated[str, SchemaKeywords(enum=list(PROBLEM_KINDS))]
     title: str
     status: int
     detail: str

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, Required, TypedDict
 
-from lb.admin.json_schema import Keywords
+from lb.admin.json_schema import SchemaKeywords
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import RolloutStage
 from lb.renames import public_name
@@ -10,10 +10,10 @@ from lb.support.json_types import JsonDict
 
 UnixTime = Annotated[float, "Unix time, in seconds."]
 Seconds = Annotated[float, "A duration, in seconds."]
-BackendState = Annotated[str, Keywords(enum=[each.value for each in State])]
-BackendHealth = Annotated[str, Keywords(enum=[each.value for each in REPORTED_HEALTHS])]
-RolloutState = Annotated[str, Keywords(enum=[public_name(each) for each in RolloutStage])]
-Source = Annotated[str, Keywords(enum=["file", "api"])]
+BackendState = Annotated[str, SchemaKeywords(enum=[each.value for each in State])]
+BackendHealth = Annotated[str, SchemaKeywords(enum=[each.value for each in REPORTED_HEALTHS])]
+RolloutState = Annotated[str, SchemaKeywords(enum=[public_name(each) for each in RolloutStage])]
+Source = Annotated[str, SchemaKeywords(enum=["file", "api"])]
 
 
 class Revision(TypedDict):
@@ -111,7 +111,7 @@ class Usability(Health):
 class BackendSummary(BackendRecord, Usability, Revision):
     """A backend's settings, status and counters."""
 
-    forced: Annotated[str, Keywords(enum=["up", "down"])] | None
+    forced: Annotated[str, SchemaKeywords(enum=["up", "down"])] | None
     in_flight: int
     requests: int
     errors: int

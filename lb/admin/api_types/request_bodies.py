@@ -3,11 +3,11 @@
 from typing import Annotated, Literal, Required, TypedDict
 
 from lb.admin.api_types.registry import BackendState
-from lb.admin.json_schema import Keywords
+from lb.admin.json_schema import SchemaKeywords
 from lb.config import value_types
 
-Duration = Annotated[str, Keywords(**value_types.Duration().schema())]
-Count = Annotated[int, Keywords(minimum=0)]
+Duration = Annotated[str, SchemaKeywords(**value_types.Duration().schema())]
+Count = Annotated[int, SchemaKeywords(minimum=0)]
 
 
 class BackendSpec(TypedDict, total=False):
@@ -15,7 +15,7 @@ class BackendSpec(TypedDict, total=False):
 
     address: str
     name: str
-    weight: Annotated[int, Keywords(minimum=0, maximum=1000)]
+    weight: Annotated[int, SchemaKeywords(minimum=0, maximum=1000)]
     state: BackendState
     backup: bool
     labels: dict[str, str | None]
@@ -79,7 +79,7 @@ class MigrateRequest(TypedDict, total=False):
 class RecoverRequest(TypedDict):
     """The names of the voters that are permanently lost."""
 
-    lost: Annotated[list[str], Keywords(minItems=1)]
+    lost: Annotated[list[str], SchemaKeywords(minItems=1)]
 
 
 class Config(TypedDict, total=False):

@@ -19,7 +19,7 @@ from lb.cluster.transport.connection import ConnectionState, PeerConnection
 from lb.cluster.transport.handshake import AuthMode, Refusal
 from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import OperatorError
-from lb.net.admission import AdmissionQueue, TrustedClients
+from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network, parse_client_ip
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # Covers both the TLS handshake and the peer handshake.
@@ -62,7 +62,7 @@ class PeerListener:
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         self._admission: AdmissionQueue[asyncio.Task[None]] = AdmissionQueue(HANDSHAKES_MAX)
-        self._trusted: TrustedClients[str] = TrustedClients(TRUSTED_MAX, TRUSTED_TTL_S)
+        self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
         self._rates: dict[str, tuple[float, float]] = {}  # Network -> (tokens, last update time).
 
     def open(self, sock: socket.socket) -> None:

@@ -77,7 +77,7 @@ class LiveEndpoint:
         self.force_drain_at = NEVER  # while draining, when `drain.force` expires
         self.soft_drain_at = NEVER  # while draining, when `drain.soft` expires
         self.cold = False  # new or out of service, so slow start applies
-        # times of consecutive failures: see `is_outlier`
+        # times of consecutive failures: see `record_failure_is_outlier`
         self.failures: deque[float] = deque(maxlen=FAILURES_MAX)
         self.ejection: Ejection | None = None
         self.in_trial = False  # A trial request is in flight, which may end the ejection.

@@ -182,7 +182,7 @@ class Http2BackendConnection(Http2Socket):
     def on_deadline(self, now: float) -> None:
         """Close an idle connection, or ping a backend that is silent with open streams."""
         if now >= self.presumed_dead_at:
-            self.pool.avoid_silent_since(self._unanswered_since)
+            self.pool.avoid_silent_connections(self._unanswered_since)
         if not self.streams:
             self.deadline = NEVER
             self.close()
@@ -201,7 +201,7 @@ class Http2BackendConnection(Http2Socket):
         """Whether a new stream may be opened. `now` is monotonic time."""
         pool = self.pool
         if now >= self.presumed_dead_at:
-            pool.avoid_silent_since(self._unanswered_since)
+            pool.avoid_silent_connections(self._unanswered_since)
         return (
             len(self.streams) < self._streams_max
             and now < self.expires
@@ -248,7 +248,7 @@ class Http2BackendConnection(Http2Socket):
         """Whether the backend has sent both a response and a GOAWAY on this connection."""
         return self._got_goaway and self.head is not None
 
-    def record_write(self, now: float) -> None:
+    def mark_awaiting_reply(self, now: float) -> None:
         """Note that part of a request was sent."""
         self._unanswered_since = min(self._unanswered_since, now)
 
@@ -300,10 +300,10 @@ class Http2BackendConnection(Http2Socket):
             size, stream = self._large_head_request
             self._large_head_request = None
             if self.streams.get(stream.id) is stream and not stream.has_response:
-                self.pool.learn_head_max(size - 1, now)
+                self.pool.learn_header_limit(size - 1, now)
                 stream.reject_large_head()
 
-    def learn_head_max(self, size: int) -> None:
+    def learn_header_limit(self, size: int) -> None:
         """Adopt a header size limit that the pool inferred, unless the backend advertised one."""
         if not self._advertised_head_max:
             self.head_max = size
@@ -352,7 +352,7 @@ class Http2BackendConnection(Http2Socket):
         self._got_goaway = True
         if code == ErrorCode.ENHANCE_YOUR_CALM:
             self.on_enhance_your_calm(now)
-        if code and (limit := self._resets.lower_limit()):  # The error code varies by server.
+        if code and (limit := self._resets.limit_after_goaway()):  # The error code varies by server.
             self.pool.learn_resets_max(limit, now)
 
     def _apply_settings(self, settings: Mapping[int, int], now: float) -> None:
@@ -383,7 +383,7 @@ class Http2BackendConnection(Http2Socket):
         """Close the socket and fail all open streams."""
         self.end_reason = reason
         self.deadline = NEVER
-        self.engine.release_budget()
+        self.engine.close_and_refund()
         if self._transport.get_write_buffer_size():
             self._transport.abort()  # `close` would wait for a backend that may never read.
         else:
@@ -475,7 +475,7 @@ class Http2BackendStream(BackendStream):
             return
         connection.streams[self.id] = self
         self._written_at = now
-        connection.record_write(now)
+        connection.mark_awaiting_reply(now)
         if self.id >= 2 * LIFETIME_STREAMS_MAX:
             connection.expires = 0.0
         connection.watch(self)
@@ -509,7 +509,7 @@ class Http2BackendStream(BackendStream):
             return  # The stream is closed; a StreamClosed event follows.
         connection.write_soon()
         self._written_at = monotonic()
-        connection.record_write(self._written_at)
+        connection.mark_awaiting_reply(self._written_at)
         self._update_deadline()
 
     def _pause_writing(self) -> None:

@@ -149,18 +149,18 @@ class Http2Pool(Pool):
         size, until = self._head_max
         return size if now < until else HEAD_BYTES_MAX
 
-    def learn_head_max(self, size: int, now: float) -> None:
+    def learn_header_limit(self, size: int, now: float) -> None:
         """Lower the header size limit to `size` bytes, after the backend rejected `size + 1`."""
         self._head_max = size, now + LEARNED_LIMIT_TTL_S
         for connection in self._connections:
-            connection.learn_head_max(size)
+            connection.learn_header_limit(size)
 
     def learn_resets_max(self, count: int, now: float) -> None:
         """Lower the limit on resets, after the backend has closed a connection over them."""
         self.resets_max = min(self.resets_max, count)
         self._resets_max_until = now + LEARNED_LIMIT_TTL_S
 
-    def avoid_silent_since(self, since: float) -> None:
+    def avoid_silent_connections(self, since: float) -> None:
         """Avoid every connection that is as silent as a dead one: an outage often cuts all."""
         self.silent_since = max(self.silent_since, since)
 

@@ -22,7 +22,7 @@ from lb.balance import Balancer, make_balancer
 from lb.balance.attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.missed_deadlines import MissedDeadlines
-from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, is_outlier
+from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
 from lb.model import (
@@ -192,7 +192,7 @@ class LiveUpstream:
         self._apply_ejections(ejections)
         self._rebuild_balancer(monotonic())
 
-    def abort_backend_requests(self, key: str) -> None:
+    def schedule_backend_abort(self, key: str) -> None:
         """Abort the in-flight requests of a draining backend at the next tick."""
         for live in self._draining:
             if live.key == key:
@@ -244,7 +244,7 @@ class LiveUpstream:
 
     def _count_failure(self, live: LiveEndpoint, cause: str, now: float) -> None:
         """Count a failure. Report an outlier after too many in a row, or after a failed trial."""
-        should_report = is_outlier(live.failures, now, self.policy.outlier)
+        should_report = record_failure_is_outlier(live.failures, now, self.policy.outlier)
         ejection = live.ejection
         if ejection is not None:
             should_report = now >= ejection.until
@@ -265,12 +265,12 @@ class LiveUpstream:
             if live.state is State.ACTIVE and live.full_weight
         }
 
-    def usable_keys(self) -> tuple[str, ...]:
+    def usable_backend_keys(self) -> tuple[str, ...]:
         """Return the keys of the backends that may take a request that prefers them."""
         endpoints = self._get_preferred_index().endpoints
         return tuple(dict.fromkeys(live.key for live in endpoints if live not in self._saturated))
 
-    def usable_names(self) -> tuple[str, ...]:
+    def usable_endpoint_names(self) -> tuple[str, ...]:
         """Return the names of the endpoints that may take a request that prefers them."""
         index = self._get_preferred_index()
         if not self._saturated:

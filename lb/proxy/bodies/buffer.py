@@ -96,7 +96,7 @@ class BufferedBody(RequestBody):
         if not end_stream and not self._store.can_accept:
             self._exchange.pause_request()
 
-    def is_collected(self, started: float) -> bool:
+    def is_done_buffering(self, started: float) -> bool:
         """Whether the body is complete or the buffer is full."""
         return self.complete or self._store.is_full
 

@@ -73,7 +73,7 @@ class RequestBody:
         self.size += size
         self.discard()
 
-    def is_collected(self, started: float) -> bool:
+    def is_done_buffering(self, started: float) -> bool:
         """Whether to stop gathering. `started` is the request's start, in monotonic time."""
         return self.complete or self.is_too_large or monotonic() > started + COLLECT_TIMEOUT_S
 

@@ -24,7 +24,9 @@ FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 _spare_pipes: Final[list[tuple[int, int]]] = []  # the reusable empty pipe, while it is not in use
 
 
-def splice_available(source: asyncio.Transport, sink: asyncio.Transport, max_bytes: int) -> tuple[int, bytes]:
+def splice_pending_bytes(
+    source: asyncio.Transport, sink: asyncio.Transport, max_bytes: int
+) -> tuple[int, bytes]:
     """
     Splice up to `max_bytes` bytes from `source` to `sink`.
 

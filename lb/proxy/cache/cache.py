@@ -247,7 +247,7 @@ class CacheView:
         slot = self.shared.store.slots.get(key) or CacheSlot(key)
         result, detail = "hit", "the cached response is fresh"
         if entry is None or entry.ttl(now) <= 0:
-            variant = _fetch_variant(slot, identity, exchange.forwarded_header_lines())
+            variant = _coalescing_key(slot, identity, exchange.forwarded_header_lines())
             action = self._decide_miss(exchange, slot, slot.fetches.get(variant), identity, entry, now)
             result, detail = _EXPLANATIONS[action]
             if result == "miss":
@@ -290,7 +290,7 @@ class CacheView:
             return None
         received, target = exchange.head.fields.block, exchange.target
         if self._ignored_cookies is not None or self._ignored_query is not None:
-            received, target = self._remove_ignored(exchange)
+            received, target = self._strip_ignored_cookies_and_query(exchange)
         head = exchange.forwarded_head()
         request = self.shared.parse_request(received, head.fields.forwarded)
         if request is None:
@@ -312,7 +312,7 @@ class CacheView:
                 entry = None
         return key, identity, entry
 
-    def _remove_ignored(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
+    def _strip_ignored_cookies_and_query(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
         """Strip the forwarded request. Return the received headers and target, stripped likewise."""
         head, received, cookies = exchange.outgoing_head, exchange.head.fields.block, self._ignored_cookies
         lines, target = head.fields.forwarded, self.key_target(head.target)
@@ -361,7 +361,7 @@ class CacheView:
             if stale.is_usable_while_revalidating(now) and not (passes and identity is None):
                 if fetch is not None:
                     return MissAction.SERVE_STALE
-                if not long_poll and self._may_background(exchange, abandoned=False):
+                if not long_poll and self._may_fetch_in_background(exchange, abandoned=False):
                     return MissAction.REFRESH
         if exchange.outgoing_head.method != b"GET":
             return MissAction.PASS
@@ -387,7 +387,7 @@ class CacheView:
         False if it must go to a backend, in which case other requests may wait for it.
         """
         slot, lines = self.shared.store.get_slot(key), exchange.forwarded_header_lines()
-        variant = _fetch_variant(slot, identity, lines)
+        variant = _coalescing_key(slot, identity, lines)
         fetch = slot.fetches.get(variant)
         action = self._decide_miss(exchange, slot, fetch, identity, stale, now)
         if action is MissAction.PASS:
@@ -414,14 +414,14 @@ class CacheView:
         exchange.prepend_filter(CacheFill(self, exchange, slot, fetch, identity, stale, now))
         return False
 
-    def _may_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
+    def _may_fetch_in_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
         # NTLM and Negotiate authenticate a backend connection, which belongs to its client.
         is_pinned = exchange.has_connection_auth or bool(exchange.outgoing_head.fields.auth_scheme)
         return not is_pinned and self.shared.background.has_room(abandoned=abandoned)
 
     def admit_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
         """Return whether a request may cause a background fetch, and count the fetch if so."""
-        if not self._may_background(exchange, abandoned=abandoned):
+        if not self._may_fetch_in_background(exchange, abandoned=abandoned):
             return False
         self._view[self._background_counters["continued" if abandoned else "started"]] += 1
         return True
@@ -453,7 +453,7 @@ class CacheView:
         self.shared.store.release_slot(slot)
 
 
-def _fetch_variant(slot: CacheSlot, identity: IdentityKey, lines: bytes) -> tuple[bytes, ...]:
+def _coalescing_key(slot: CacheSlot, identity: IdentityKey, lines: bytes) -> tuple[bytes, ...]:
     """Return the key in `CacheSlot.fetches` for a request with these forwarded header lines."""
     values = variant_key(slot.vary, lines)
     if slot.public:

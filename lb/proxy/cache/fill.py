@@ -18,7 +18,7 @@ from lb.http.cache_policy import (
     full_length,
     headers_to_store,
     invalidated_targets,
-    is_full_response_unknown,
+    is_inconclusive_304,
     merge_304_headers,
     parse_cache_tags,
     strip_cache_tags,
@@ -144,7 +144,7 @@ class CacheFill(ResponseFilter):
         stale, exchange, self._state = self._stale, self._exchange, _FORWARDING
         if stale is not None and head.status == 304 and stale.validators:
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
-        elif self._is_failure(head.status) and self._can_serve_stale(now):
+        elif self._is_failure_status(head.status) and self._can_serve_stale(now):
             assert stale is not None, "internal error: no stale response is cached"
             self._slot.reason = f"status {head.status}"
             self._record_failure(now)
@@ -154,7 +154,7 @@ class CacheFill(ResponseFilter):
                 self.send_end(now)
         else:
             if head.status in PARTIAL_STATUSES:
-                self._record_status("miss" if self._handle_partial(head, now) else "pass")
+                self._record_status("miss" if self._handle_206_or_304(head, now) else "pass")
             else:
                 self._start_if_cacheable(head, now, until_close=body is not None and body.until_close)
                 self._record_status("pass" if self._entry is None else "miss")
@@ -185,12 +185,12 @@ class CacheFill(ResponseFilter):
             entry.stored_at = monotonic()
             store, size = self._cache.shared.store, len(entry.body)
             unsent = sum(map(len, self._read_ahead))
-            if unsent and store.can_protect(entry.size - self._pinned):
+            if unsent and store.fits_protected_share(entry.size - self._pinned):
                 self._read_ahead.clear()
             else:
                 unsent = 0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
             self._free_buffers()
-            self._remove_previous()
+            self._remove_matched_entry()
             if not store.insert(entry):
                 self._mark_uncacheable(CACHE_FULL, now)
             self._send_rest_from_entry(entry, size - unsent, size)
@@ -247,7 +247,7 @@ class CacheFill(ResponseFilter):
         exchange.set_filters(self, BackgroundSink(fetches, exchange, self.is_recording))
         self._read_ahead.clear()
         self._write_paused = False
-        self._set_pinned(0)
+        self._set_pinned_bytes(0)
         exchange.resume_backend()
         return True
 
@@ -272,7 +272,7 @@ class CacheFill(ResponseFilter):
         if self._has_unsent:
             return True
         if not self._write_paused:
-            self._set_pinned(0)
+            self._set_pinned_bytes(0)
         if self._ended:
             self._ended = False
             self.next_filter.send_end(monotonic())
@@ -295,8 +295,8 @@ class CacheFill(ResponseFilter):
         client, as it would without a cache, and the recording is given up if that takes long.
         """
         store = self._cache.shared.store
-        self._set_pinned(self._buffered)
-        if store.can_protect(0):
+        self._set_pinned_bytes(self._buffered)
+        if store.fits_protected_share(0):
             self._granted = self._buffered
             return True
         if (self._throttled and self._timer is None) or not store.evict_stalled():
@@ -312,7 +312,7 @@ class CacheFill(ResponseFilter):
             self._mark_uncacheable(TOO_SLOW, monotonic(), FAILURE_PASS_S)
             self._exchange.pause_backend()
 
-    def _set_pinned(self, size: int) -> None:
+    def _set_pinned_bytes(self, size: int) -> None:
         """Set how many of the recorded bytes count as pinned."""
         self._cache.shared.store.pinned += size - self._pinned
         self._pinned = size
@@ -350,7 +350,7 @@ class CacheFill(ResponseFilter):
         # It may have been purged meanwhile.
         return stale is not None and stale.is_usable_on_error(now) and self._cache.shared.check_valid(stale)
 
-    def _is_failure(self, status: int) -> bool:
+    def _is_failure_status(self, status: int) -> bool:
         """Whether a status means that the backend cannot serve the resource at the moment."""
         return status >= 500 or (status == TOO_MANY_REQUESTS and self._exchange.cache == BACKGROUND)
 
@@ -358,7 +358,7 @@ class CacheFill(ResponseFilter):
         if self._exchange.cache != BACKGROUND:
             self._cache.record_status(self._exchange, status)
 
-    def _handle_partial(self, head: ResponseHead, now: float) -> bool:
+    def _handle_206_or_304(self, head: ResponseHead, now: float) -> bool:
         """
         Handle a response to the client's Range or preconditions. Return True if it fills the cache.
 
@@ -371,7 +371,7 @@ class CacheFill(ResponseFilter):
         if self._fetch is None:
             return False
         if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and self._exchange.cache != BACKGROUND:
-            if reason := self._full_response_obstacle(head, now):
+            if reason := self._full_uncacheable_reason(head, now):
                 self._mark_uncacheable(reason, now)
                 return False
             if stale is not None and not cache.shared.check_valid(stale):
@@ -384,14 +384,14 @@ class CacheFill(ResponseFilter):
         self._finish_fetch()
         return False
 
-    def _full_response_obstacle(self, head: ResponseHead, now: float) -> str:
+    def _full_uncacheable_reason(self, head: ResponseHead, now: float) -> str:
         """Return why a 206 or 304 shows that the full response is not cacheable, or "" if it may be."""
         lines = head.fields.forwarded
         if full_length(lines) > self._cache.body_max:
             return self._cache.too_large_reason
         if varies_by_conditions(lines):
             return "Vary lists Range or a precondition"
-        if self._identity is not None and is_full_response_unknown(head.status, lines):
+        if self._identity is not None and is_inconclusive_304(head.status, lines):
             return ""
         freshness = self._check_headers(OK, lines, now)
         return freshness if isinstance(freshness, str) else ""
@@ -411,7 +411,7 @@ class CacheFill(ResponseFilter):
         elif status in CACHEABLE_STATUSES or status in DENIED_STATUSES:
             stale.disputed = True
 
-    def _remove_previous(self) -> None:
+    def _remove_matched_entry(self) -> None:
         """Remove the entry that this request matched. It stays in use until the new one is complete."""
         previous = self._slot.find_variant(self._identity, self._lines)
         if previous is not None:
@@ -512,7 +512,7 @@ class CacheFill(ResponseFilter):
         """Record more of the body."""
         size = len(payload)
         if self._buffered + size > self._cache.body_max:
-            self._remove_previous()
+            self._remove_matched_entry()
             self._mark_uncacheable(self._cache.too_large_reason, monotonic())
         elif not self._cache.shared.store.reserve(size):
             self._mark_uncacheable(CACHE_FULL, monotonic())
@@ -531,7 +531,7 @@ class CacheFill(ResponseFilter):
 
         The read that exceeded the share is not counted: an uncached response holds as much.
         """
-        self._set_pinned(min(self._granted, sum(map(len, self._read_ahead))))
+        self._set_pinned_bytes(min(self._granted, sum(map(len, self._read_ahead))))
         self._cache.shared.store.bytes -= self._buffered - self._pinned
         self._buffered = self._pinned
         self._pieces.clear()

@@ -104,18 +104,18 @@ class CacheStore:
     def release_slot(self, slot: CacheSlot) -> None:
         """Finish using a `CacheSlot`. If it has no entries or fetches, it becomes evictable."""
         if slot.entries or slot.fetches:
-            self._unmark_empty(slot)
+            self._remove_from_empty_slots(slot)
         elif self.slots.get(slot.key) is slot:
-            self._unmark_empty(slot)
+            self._remove_from_empty_slots(slot)
             self._empty[slot.key] = slot
             self._empty_bytes += slot.size
             while len(self._empty) > EMPTY_SLOTS_MAX or self._empty_bytes > EMPTY_SLOTS_BYTES_MAX:
                 oldest = next(iter(self._empty.values()))
-                self._unmark_empty(oldest)
+                self._remove_from_empty_slots(oldest)
                 if not oldest.entries and not oldest.fetches:
                     del self.slots[oldest.key]
 
-    def _unmark_empty(self, slot: CacheSlot) -> None:
+    def _remove_from_empty_slots(self, slot: CacheSlot) -> None:
         """Remove a `CacheSlot` from the list of empty ones."""
         if self._empty.pop(slot.key, None) is not None:
             self._empty_bytes -= slot.size
@@ -135,7 +135,7 @@ class CacheStore:
         slot.varies = slot.varies or bool(entry.vary)
         entry.counted = True
         self._order[entry] = None
-        self._unmark_empty(slot)
+        self._remove_from_empty_slots(slot)
         return True
 
     def remove(self, entry: CacheEntry) -> None:
@@ -167,7 +167,7 @@ class CacheStore:
         self.bytes += size
         return True
 
-    def can_protect(self, size: int) -> bool:
+    def fits_protected_share(self, size: int) -> bool:
         """Whether `size` pinned bytes would stay within the protected share."""
         return self.pinned + size <= self.bytes_max // 2
 
@@ -179,7 +179,7 @@ class CacheStore:
     def pin(self, entry: CacheEntry, reader: EntryReader) -> None:
         """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
         if not entry.readers:
-            if not self.can_protect(entry.size):
+            if not self.fits_protected_share(entry.size):
                 self._unprotected[entry] = None
             self.pinned += entry.size
             if not entry.counted:  # It could not be stored, but it occupies memory all the same.

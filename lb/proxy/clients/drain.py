@@ -22,7 +22,7 @@ CLOSE_START: Final = 0.5  # fraction of the drain period before the first connec
 CLOSE_END: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes
 
 
-def connections_allowed(peak: int, progress: float) -> int:
+def max_remaining_connections(peak: int, progress: float) -> int:
     """Return how many of `peak` connections may remain after `progress` of the drain period."""
     return int(peak * min(1.0, max(0.0, (CLOSE_END - progress) / (CLOSE_END - CLOSE_START))))
 
@@ -48,11 +48,11 @@ class ConnectionDrainer:
         self._peak_idle = max(self._peak_idle, len(idle))
         self._peak_tunnels = max(self._peak_tunnels, len(tunnels))
         elapsed = now - self._started
-        surplus = len(idle) - connections_allowed(self._peak_idle, elapsed / self._idle_s)
+        surplus = len(idle) - max_remaining_connections(self._peak_idle, elapsed / self._idle_s)
         # Close the longest idle first. A recently active client is likely to send another request,
         # and can then be told to reconnect in the response.
         for client in nsmallest(surplus, idle, key=lambda each: each.deadline):
             client.close_when_idle()
-        surplus = len(tunnels) - connections_allowed(self._peak_tunnels, elapsed / self._tunnels_s)
+        surplus = len(tunnels) - max_remaining_connections(self._peak_tunnels, elapsed / self._tunnels_s)
         for client in tunnels[:surplus]:
             client.kill("shutdown")

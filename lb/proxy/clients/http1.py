@@ -38,7 +38,7 @@ from lb.http1.forwarding import (
     encode_last_chunk,
     encode_response_head,
     encode_upgrade_head,
-    response_framing,
+    response_framing_line,
     trailer_header_line,
 )
 from lb.http1.framing import (
@@ -56,7 +56,7 @@ from lb.http2.sender import PREFACE
 from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
-from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_available
+from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_client_info, build_proxy_header, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
@@ -287,7 +287,7 @@ class ClientConnection(Client):
             # The client has either disconnected, or half-closed (like `nc -N`) and still wants the
             # response.
             self._half_closed = True
-            if self._is_queued():
+            if self._is_request_queued():
                 self._abort_exchange()
                 return False
             if not self.write_paused:
@@ -370,7 +370,7 @@ class ClientConnection(Client):
             self._chunked = False
             return self._write_head_and_body(encode_head_cached(head, self._worker.date), payload)
         open_ended = body is not None and body.until_close
-        framing = response_framing(head.status, fields, request.minor, open_ended)
+        framing = response_framing_line(head.status, fields, request.minor, open_ended)
         self._chunked = False
         if body is not None:
             if framing is CHUNKED:
@@ -504,11 +504,11 @@ class ClientConnection(Client):
         self.enable_tcp_keepalive()
         if self._buffer:
             # Data that the event loop reads in the meantime is appended to the buffer.
-            self._worker.loop.call_soon(self._start_relay)
+            self._worker.loop.call_soon(self._start_tunnel_relay)
         else:
-            self._start_relay()
+            self._start_tunnel_relay()
 
-    def _start_relay(self) -> None:
+    def _start_tunnel_relay(self) -> None:
         """Start relaying client data into the tunnel, beginning with the buffered bytes."""
         if self._phase is not _PIPELINED:
             return  # The client has disconnected.
@@ -740,7 +740,7 @@ class ClientConnection(Client):
         if backend is None:
             return
         try:
-            size, unsent = splice_available(self._transport, backend, body.remaining)
+            size, unsent = splice_pending_bytes(self._transport, backend, body.remaining)
         except OSError:
             return  # The transport will notice a disconnect; otherwise the body is copied.
         if size:
@@ -785,7 +785,7 @@ class ClientConnection(Client):
             # this reads no more than the socket buffer holds.
             self._transport.resume_reading()
             self.deadline = now + self.listener.timeouts.stall
-        elif disconnected or self._is_queued() or not self._is_request_fully_sent():
+        elif disconnected or self._is_request_queued() or not self._is_request_fully_sent():
             self._abort_exchange()
             self._transport.abort()
         elif self._phase is _PIPELINED and self.exchange is not None:
@@ -802,7 +802,7 @@ class ClientConnection(Client):
         poll.register(self._transport.get_extra_info("socket").fileno(), kind)
         return poll.poll(0)
 
-    def _is_queued(self) -> bool:
+    def _is_request_queued(self) -> bool:
         """Whether the request is still queued, so that no backend is working on it."""
         return self.exchange is not None and self.exchange.is_queued
 

@@ -33,7 +33,7 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
-from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, size_in_memory
+from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, headers_memory_size
 from lb.http2.translate import Fields, lines_to_fields, request_from_h2
 from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
@@ -86,7 +86,7 @@ class Http2Server(Http1Server):
         """Handle the closing of a client connection."""
 
 
-class ClientAccount(MemoryAccount):
+class ClientMemoryAccount(MemoryAccount):
     """Connects one client's connection to the worker's memory budget."""
 
     __slots__ = ("connection",)
@@ -171,7 +171,7 @@ class Http2Connection(Http2Socket):
         # streams that wait for a backend, which could otherwise block a stream that already has one.
         self._exempt_max = limits.concurrent_streams * INITIAL_WINDOW
         self._unsent = 0  # queued response bytes, as last charged to the worker
-        self._account = ClientAccount(now)
+        self._account = ClientMemoryAccount(now)
         self.header_bytes = self.body_bytes = 0  # the sums over all streams
         self.forwarded = 0  # bytes of request bodies that backends took without delay
         self.throttled = False  # No response is read, because too much waits for the client.
@@ -279,7 +279,7 @@ class Http2Connection(Http2Socket):
     def _free_shed_requests(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""
         for account in self._report_memory():
-            if isinstance(account, ClientAccount) and account.connection is not None:
+            if isinstance(account, ClientMemoryAccount) and account.connection is not None:
                 account.connection.write()
 
     def eof_received(self) -> bool:
@@ -291,7 +291,7 @@ class Http2Connection(Http2Socket):
         self.worker.deadlines.unwatch(self)
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
-        self.engine.release_budget()
+        self.engine.close_and_refund()
         self._account.connection = None
         self.worker.budget.report_usage(self._account, 0, monotonic())
 
@@ -352,7 +352,7 @@ class Http2Connection(Http2Socket):
             if isinstance(event, RequestReceived) and event.stream_id in codes:
                 self.worker.view[self.connection_limits.streams] += 1
                 self.connection_limits.count_reset(engines.error_code_label(codes[event.stream_id]))
-                self._count_reset(1.0, now)
+                self._limit_client_resets(1.0, now)
             else:
                 remaining.append(event)
         return remaining
@@ -380,7 +380,7 @@ class Http2Connection(Http2Socket):
         if isinstance(event, TrailersReceived):
             if (stream := self.streams.get(event.stream_id)) in self._waiting:
                 self._waiting[stream][1].append(event)
-                size = size_in_memory(event.headers)
+                size = headers_memory_size(event.headers)
                 stream.set_memory_charge(stream.header_bytes + size, stream.body_bytes)
             elif stream is not None:
                 stream.on_trailers(event.headers)
@@ -414,7 +414,7 @@ class Http2Connection(Http2Socket):
             or ((self.lagging or self.write_paused) and not self._can_start_request())
         ):
             self._waiting[stream] = fields, []
-            stream.set_memory_charge(size_in_memory(fields) + STREAM_BYTES, 0)
+            stream.set_memory_charge(headers_memory_size(fields) + STREAM_BYTES, 0)
         else:
             stream.start_request(fields, now)
 
@@ -427,10 +427,10 @@ class Http2Connection(Http2Socket):
         self._report_memory()
         unsent = self.engine.unsent_bytes + self._transport.get_write_buffer_size()
         if self.worker.budget.under_pressure:
-            return self._is_within_share(unsent)
+            return self._is_within_memory_share(unsent)
         return unsent < SHARE_BYTES_MAX or (self.worker.buffer_budget > 0 and not self.write_paused)
 
-    def _is_within_share(self, unsent: int) -> bool:
+    def _is_within_memory_share(self, unsent: int) -> bool:
         """Whether more responses may be read while the budget is tight."""
         # A client that has paused one download must still get its other responses.
         flows = self.engine.can_send_now and not self.write_paused
@@ -454,9 +454,9 @@ class Http2Connection(Http2Socket):
         if not self.streams:
             self._on_idle(now)
         if elapsed < RAPID_RESET_S:
-            self._count_reset(1.0 - max(elapsed, 0.0) / RAPID_RESET_S, now)
+            self._limit_client_resets(1.0 - max(elapsed, 0.0) / RAPID_RESET_S, now)
 
-    def _count_reset(self, cost: float, now: float) -> None:
+    def _limit_client_resets(self, cost: float, now: float) -> None:
         """Accept no more streams from a client that cancels too many; running ones may finish."""
         burst, rate = engines.RESET_RATE_LIMIT
         self._reset_tokens = min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
@@ -496,7 +496,7 @@ class Http2Connection(Http2Socket):
     def unwatch(self, stream: HasDeadline) -> None:
         self.worker.deadlines.unwatch(stream)
 
-    def read_head(self, fields: HttpFields, *, end_stream: bool) -> RequestHead:
+    def parse_head(self, fields: HttpFields, *, end_stream: bool) -> RequestHead:
         """Parse request headers, reusing the previous result if equal. Raises ClientError."""
         head = self._head
         if head is None or end_stream is not self._head_end_stream or fields != self._fields:
@@ -666,7 +666,7 @@ class Http2Connection(Http2Socket):
         objects = STREAM_BYTES if stream in self.lagging else 0
         return queue.memory + objects + stream.header_bytes + stream.body_bytes
 
-    def _throttle(self) -> None:
+    def _throttle_responses(self) -> None:
         """Stop reading responses while more than this client's share waits for it."""
         self._report_memory()
         tight = self.worker.budget.under_pressure
@@ -674,7 +674,7 @@ class Http2Connection(Http2Socket):
             return  # Nothing has changed.
         self._write_size = TIGHT_WRITE_BYTES if tight else WRITE_BATCH_BYTES
         unsent = self.engine.queued + (WRITE_HIGH if self.write_paused else 0)
-        self.throttled = tight and not self._is_within_share(unsent)
+        self.throttled = tight and not self._is_within_memory_share(unsent)
         if self.throttled:
             for stream in tuple(self.streams.values()):
                 stream.throttle()
@@ -682,7 +682,7 @@ class Http2Connection(Http2Socket):
     # Writing.
 
     def _after_write(self) -> None:
-        self._throttle()
+        self._throttle_responses()
         if (unsent := self.engine.queued) != self._unsent and not self.end_reason:
             self.worker.buffer_budget -= unsent - self._unsent
             self._unsent = unsent
@@ -692,13 +692,13 @@ class Http2Connection(Http2Socket):
             # If space is short, the responses that have sent the least go first.
             for stream in sorted(self.lagging, key=_sent_bytes):
                 if stream.try_resume():
-                    self._throttle()
+                    self._throttle_responses()
             if not self._write_scheduled:  # Otherwise the end of a response may still be unwritten.
                 now = monotonic()
                 for stream in tuple(self.lagging):
                     stream.finish_after_write(now)
-        if self._holding_requests and self._is_none_started():
-            self._loop.call_later(SETTLE_S, self._close_if_none_started)
+        if self._holding_requests and self._are_all_requests_waiting():
+            self._loop.call_later(SETTLE_S, self._close_if_all_waiting)
 
     def _start_waiting_requests(self) -> None:
         while (
@@ -711,11 +711,11 @@ class Http2Connection(Http2Socket):
                 stream.start_request(fields, now)
             self._replay_events(deferred, now)
 
-    def _close_if_none_started(self) -> None:
-        if self._holding_requests and self._is_none_started():
+    def _close_if_all_waiting(self) -> None:
+        if self._holding_requests and self._are_all_requests_waiting():
             self.terminate("drain")
 
-    def _is_none_started(self) -> bool:
+    def _are_all_requests_waiting(self) -> bool:
         """Whether all open requests are fully received and none has been started."""
         streams, waiting = self.engine.streams, self._waiting
         return len(self.streams) == len(waiting) and all(each.remote_closed for each in streams.values())

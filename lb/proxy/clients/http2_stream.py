@@ -139,7 +139,7 @@ class Http2Stream(Client):
         """Parse the request headers and start an exchange, or send an error response."""
         connection = self._connection
         try:
-            head = self._request = connection.read_head(fields, end_stream=self._request_done)
+            head = self._request = connection.parse_head(fields, end_stream=self._request_done)
             if len(head.raw) > ORDINARY_HEADER_BYTES:
                 self.set_memory_charge(HEADER_COPIES * (len(head.raw) - ORDINARY_HEADER_BYTES), 0)
             if not head.fields.length:

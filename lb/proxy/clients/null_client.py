@@ -70,7 +70,7 @@ class NullClient(Client):
     def count_limit_hit(self, limit: str) -> None: ...
 
 
-class AbsentClient(NullClient):
+class BackgroundClient(NullClient):
     """Stands in for a client while a request runs without it, such as a background fetch."""
 
     __slots__ = ("_proxy_headers",)

@@ -107,13 +107,13 @@ class LoadedPlugin:
             self._error_throttle.reset()
         if self._error_throttle.allow(now):
             self._log_failure(hook, error, req.request_id)
-        if over_limit and not self._is_client_specific(error, now):
+        if over_limit and not self._are_failures_client_specific(error, now):
             self._errors.clear()
             self.disabled_until = now + DISABLED_S
             self.on_disable(self, format_error(error))
         return None if self.fail_open else self.error_reply()
 
-    def _is_client_specific(self, error: BaseException, now: float) -> bool:
+    def _are_failures_client_specific(self, error: BaseException, now: float) -> bool:
         """
         Whether only some clients seem to cause the failures, so the plugin should stay enabled.
         """
@@ -215,7 +215,7 @@ class PluginChain:
                 if not loaded.fail_open:
                     on_request.append((_make_reject_hook(loaded), loaded, at))
                 if hasattr(plugin, "on_finish"):
-                    on_finish.append((_make_late_finish_hook(loaded), loaded, at))
+                    on_finish.append((_make_disabled_finish_hook(loaded), loaded, at))
                 continue
             if hasattr(plugin, "on_request"):
                 on_request.append((plugin.on_request, loaded, at))
@@ -315,7 +315,7 @@ def _make_reject_hook(loaded: LoadedPlugin) -> RequestHook:
     return refuse
 
 
-def _make_late_finish_hook(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:
+def _make_disabled_finish_hook(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:
     """Wrap `on_finish` so that it runs only for requests begun before the plugin was disabled."""
     plugin: Any = loaded.plugin
     since = loaded.disabled_until - DISABLED_S

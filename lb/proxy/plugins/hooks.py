@@ -62,7 +62,7 @@ def run_request_plugins(
     """
     req = Request(exchange)
     if chain.stripped_headers or chain.cookies:
-        _strip_protected(req, exchange, chain)
+        _strip_plugin_only_headers(req, exchange, chain)
     outcome = chain.run_request_hooks(req)
     if outcome is not None or chain.has_late_hooks or not _is_unmodified(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
@@ -83,7 +83,7 @@ def replay_request_changes(
     are "" if they are unchanged.
     """
     req = Request(exchange)
-    _strip_protected(req, exchange, chain)
+    _strip_plugin_only_headers(req, exchange, chain)
     for name, values in headers.items():
         req.headers.remove(name)
         for value in values:
@@ -98,15 +98,15 @@ def replay_request_changes(
     return req.headers.claimed
 
 
-def _strip_protected(req: Request, exchange: Exchange, chain: PluginChain) -> None:
+def _strip_plugin_only_headers(req: Request, exchange: Exchange, chain: PluginChain) -> None:
     """Strip the headers and cookies that only plugins may pass to backends."""
     for name in chain.stripped_headers:  # Even from a trusted proxy, which forwards its clients' headers.
         req.headers.remove(name)
     if chain.cookies and any(cookie in exchange.head.fields.block for cookie in chain.cookies):
-        _drop_cookies(req, chain.cookies)
+        _strip_private_cookies(req, chain.cookies)
 
 
-def _drop_cookies(req: Request, names: Collection[bytes]) -> None:
+def _strip_private_cookies(req: Request, names: Collection[bytes]) -> None:
     """Strip the private cookies of other plugins, which a backend could replay elsewhere."""
     remaining = remove_cookies(req.headers.all("cookie"), [name.decode() for name in names])
     if remaining is not None:
@@ -422,7 +422,7 @@ class PluginHooks(ResponseFilter):
             try:
                 body = _transform_last_chunk(res.transforms, reply_body(reply))
             except PLUGIN_FAILURES as error:
-                return self._attribute_failure("on_response", error) or reply
+                return self._blame_last_plugin("on_response", error) or reply
         elif res.status != reply.status:
             body = reply_body(reply)
         return replace(reply, status=res.status, headers=fields, body=body)
@@ -522,7 +522,7 @@ class PluginHooks(ResponseFilter):
 
     # Failures and cancellation.
 
-    def _attribute_failure(self, hook: str, error: BaseException) -> Reply | None:
+    def _blame_last_plugin(self, hook: str, error: BaseException) -> Reply | None:
         """Attribute a transform's failure to the last plugin that ran, as its owner is unknown."""
         at = self._req.response_index if hook == "on_response" else self._req.request_index
         loaded = self._chain.plugins[min(max(at, 0), len(self._chain.plugins) - 1)]
@@ -530,7 +530,7 @@ class PluginHooks(ResponseFilter):
 
     def _transform_failed(self, hook: str, error: BaseException) -> None:
         """End the request even if the plugin fails open, since the body is partly transformed."""
-        reply = self._attribute_failure(hook, error)
+        reply = self._blame_last_plugin(hook, error)
         self._exchange.end_early(
             reply or Reply(500, "plugin_error", "a plugin failed while processing a body")
         )

@@ -77,7 +77,7 @@ class ServerTls:
             or not previous.certificates
             or _base_context_settings(previous) != _base_context_settings(policy)
         ):
-            self._replace_base()
+            self._replace_base_context()
         self._requests_client_cert = policy.client_auth != "none"
         self._default = contexts[0]
         self._by_name, self._names = {}, {}
@@ -87,7 +87,7 @@ class ServerTls:
                 self._by_name.setdefault(name, context)
         self._policy = policy
 
-    def _replace_base(self) -> None:
+    def _replace_base_context(self) -> None:
         """Create a new base context, which invalidates all sessions."""
         base = self._new_base()
         base.sni_callback = self._select_certificate
@@ -124,7 +124,7 @@ class ServerTls:
         # OpenSSL does not verify the certificate again when it resumes a session, and it issues a new
         # ticket each time, so a client could otherwise use an expired certificate indefinitely.
         if transport.resumed and ssl.cert_time_to_seconds(fields["notAfter"]) < time():
-            self._replace_base()  # Force a full handshake, in which the client can present a new one.
+            self._replace_base_context()  # Force a full handshake, in which the client can present a new one.
             return "the client certificate of the resumed TLS session has expired"
         transport.client_certificate = ClientCertificate(
             transport.certificate_der,
@@ -170,21 +170,21 @@ class ServerTls:
 
     def is_misdirected(self, transport: TlsTransport, name: str) -> bool:
         """Whether host `name` needs a different certificate (421 Misdirected Request)."""
-        expected, presented = self._context_of(name), transport.context
+        expected, presented = self._context_for_host(name), transport.context
         return (
             expected is not None
             and expected is not presented
             and not {name, f"*.{name.partition('.')[2]}"} & self._names.get(presented, {name})
         )
 
-    def _context_of(self, name: str) -> ssl.SSLContext | None:
+    def _context_for_host(self, name: str) -> ssl.SSLContext | None:
         return self._by_name.get(name) or self._by_name.get(f"*.{name.partition('.')[2]}")
 
     def _select_certificate(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
         """Select the certificate by SNI, falling back to the first one."""
         context = None
         if name:
-            context = self._context_of(name.lower().rstrip("."))
+            context = self._context_for_host(name.lower().rstrip("."))
         tls.context = context or self._default
 
 

@@ -25,7 +25,7 @@ from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Route
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.static.file_cache import CachedFile, FileCache, LookupResult, Representation
-from lb.proxy.static.responses import BUSY, NOT_FOUND, choose_variant, error_reply, send_selection
+from lb.proxy.static.responses import BUSY, NOT_FOUND, choose_variant, error_reply, send_file_response
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -100,23 +100,23 @@ class AccelFilter(ResponseFilter):
         exchange = self._exchange
         exchange.remove_filter(self)
         if not self._redirects.enabled:
-            self._refuse(
+            self._refuse_redirect(
                 "x_accel_redirect is not set; add a route with files and internal = true, and name it"
                 " in x_accel_redirect on the route to this backend"
             )
             return
         path = redirect_path(self._backend_head.fields.forwarded)
         if path is None:
-            self._refuse('the value must be one absolute path without ".."')
+            self._refuse_redirect('the value must be one absolute path without ".."')
             return
         host = normalise_host(exchange.head.fields.host)
         for route in self._redirects.routes:
             if route.matches(host, path):
                 self._serve(route, path, now)
                 return
-        self._refuse(f"no route in x_accel_redirect matches {path}")
+        self._refuse_redirect(f"no route in x_accel_redirect matches {path}")
 
-    def _refuse(self, problem: str) -> None:
+    def _refuse_redirect(self, problem: str) -> None:
         self._redirects.warn(self._exchange, problem, 502)
         detail = "the backend sent an X-Accel-Redirect header that the route does not allow"
         self._exchange.respond(Reply(502, "backend_bad_response", detail))
@@ -124,7 +124,7 @@ class AccelFilter(ResponseFilter):
     def _serve(self, route: InternalRoute, path: str, now: float) -> None:
         cache, target = route.cache, path.encode()
         name = route.mount.file_name(target, target)
-        if name is None or route.mount.hides(name):
+        if name is None or route.mount.is_hidden_file(name):
             self._send_not_found(route, path, "is not a valid file name, or needs allow_dotfiles")
             return
 
@@ -168,7 +168,7 @@ class AccelFilter(ResponseFilter):
         # The preconditions of other methods were about the backend's resource, not about the file.
         if head.status == OK and exchange.method in (b"GET", b"HEAD"):
             selection = variant.select(exchange.method, request_conditions(exchange.head.fields))
-        send_selection(exchange, cache, variant, head, selection, monotonic())
+        send_file_response(exchange, cache, variant, head, selection, monotonic())
 
     def _send_not_found(self, route: InternalRoute, path: str, reason: str) -> None:
         self._redirects.warn(self._exchange, f"{path} {reason}", 404)

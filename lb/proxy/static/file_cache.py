@@ -33,7 +33,7 @@ from lb.http.message import build_response_head
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_bundler_output, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
-from lb.proxy.static.precompressed import compare_content
+from lb.proxy.static.precompressed import decompresses_to_original
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
@@ -231,7 +231,7 @@ class FileCache:
             variant.checked_at = now
         return current
 
-    def close_idle(self) -> None:
+    def close_idle_files(self) -> None:
         """Close large files that are not being requested, so deleted ones free their disk space."""
         now = monotonic()
         if not self._open_files or now < self._closed_at + _WARM_S:
@@ -282,7 +282,7 @@ class FileCache:
         self.disk.submit(lambda: self._look_up_blocking(name), on_result)
         return True
 
-    def report_hidden(self, name: str) -> None:
+    def log_dotfile_hint(self, name: str) -> None:
         """Log a hint, at most once a minute, if a requested dotfile exists and looks like an asset."""
         now = monotonic()
         if now < self._next_dotfile_check or self.disk.pending >= THREADS_MAX or not is_bundler_output(name):
@@ -307,7 +307,7 @@ class FileCache:
 
     def _insert(self, name: str, entry: CachedFile) -> None:
         self._evict(name)
-        if any(_is_recent(variant.stamp) for variant in entry.variants.values()):
+        if any(_is_recently_modified(variant.stamp) for variant in entry.variants.values()):
             return
         self._entries[name] = entry
         self._memory += entry.size
@@ -342,7 +342,7 @@ class FileCache:
 
     def _resolve_name(self, name: str) -> LookupResult:
         if not name or name.endswith("/"):
-            return self._try_load(name + INDEX) or self._first_missing(name + INDEX)
+            return self._try_load(name + INDEX) or self._first_missing_component(name + INDEX)
         if (entry := self._try_load(name)) is not None:
             return entry
         if self._try_load(f"{name}/{INDEX}") is not None:
@@ -351,7 +351,7 @@ class FileCache:
             first = (self._full_path(name), self._full_path(f"{name}/{INDEX}"))
             entry.unused.update({path: None for path in first if file_stamp(path) is None})
             return entry
-        return self._first_missing(name)
+        return self._first_missing_component(name)
 
     def _try_load(self, name: str) -> CachedFile | None:
         try:
@@ -373,7 +373,7 @@ class FileCache:
             try:
                 copy = self._open(name + suffix)
                 variant = self._load_variant(copy, name, coding, suffix)
-                same = self._compare(coding, copy, variant.stamp, file, first.stamp)
+                same = self._compare_precompressed(coding, copy, variant.stamp, file, first.stamp)
             except OSError:
                 unused[path] = file_stamp(path)
                 continue
@@ -385,21 +385,21 @@ class FileCache:
             for variant in variants.values():
                 variant.lines += b"\r\nVary: Accept-Encoding"
                 variant.set_etag(variant.etag)
-        return CachedFile(variants, unused, remote=self._is_remote(first.stamp[0]))
+        return CachedFile(variants, unused, remote=self._is_remote_device(first.stamp[0]))
 
     def _full_path(self, name: str) -> str:
         return os.path.join(self.settings.folder, name)
 
-    def _compare(
+    def _compare_precompressed(
         self, coding: str, copy: OpenFile, copy_stamp: FileStamp, file: OpenFile, stamp: FileStamp
     ) -> bool | None:
-        """Return `compare_content` for these files, remembered while both are unchanged."""
+        """Return `decompresses_to_original` for these files, remembered while both are unchanged."""
         same = self._comparisons.get((stamp, copy_stamp))
         if same is None:
-            same = compare_content(coding, copy, file, stamp[2])
+            same = decompresses_to_original(coding, copy, file, stamp[2])
             if len(self._comparisons) >= ENTRIES_MAX:
                 self._comparisons.clear()
-            if not (_is_recent(stamp) or _is_recent(copy_stamp)):
+            if not (_is_recently_modified(stamp) or _is_recently_modified(copy_stamp)):
                 self._comparisons[stamp, copy_stamp] = same
         return same
 
@@ -459,11 +459,11 @@ class FileCache:
         etag = _format_etag(digest.hexdigest())
         if len(self._hashes) >= ENTRIES_MAX:
             self._hashes.clear()
-        if not _is_recent(stamp):
+        if not _is_recently_modified(stamp):
             self._hashes[stamp] = etag
         return etag
 
-    def _first_missing(self, name: str) -> MissingFile:
+    def _first_missing_component(self, name: str) -> MissingFile:
         """Find the first missing path component. Everything below it is missing too."""
         parts = name.split("/")
         for at in range(len(parts)):
@@ -475,20 +475,20 @@ class FileCache:
                 break
             part = "/".join(parts[: at + 1])
             if not os.path.lexists(self._full_path(part)):
-                recent = _is_recent(stamp) or self._is_remote(stamp[0])
+                recent = _is_recently_modified(stamp) or self._is_remote_device(stamp[0])
                 # If NAME.html exists, only the paths below NAME are missing, so do not cache.
                 unsure = recent or os.path.lexists(self._full_path(part + HTML_SUFFIX))
                 return MissingFile(part, parent, None if unsure else stamp)
         return MissingFile(name, "", None)  # The file exists, but must not be served.
 
-    def _is_remote(self, device: int) -> bool:
+    def _is_remote_device(self, device: int) -> bool:
         """Whether the device is a network or FUSE file system, either of which may hang."""
         if device not in self._devices:
             self._devices[device] = _is_remote_mount(device)
         return self._devices[device]
 
 
-def _is_recent(stamp: FileStamp) -> bool:
+def _is_recently_modified(stamp: FileStamp) -> bool:
     """Whether a file changed so recently that another change could leave its stamp the same."""
     return stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
 

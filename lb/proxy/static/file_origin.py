@@ -130,7 +130,7 @@ class FileOrigin(LocalOrigin):
         else:
             self._schedule_send()
 
-    # sendfile(2).
+    # Sending with sendfile(2).
 
     def _send_with_sendfile(self, exchange: BackendExchange, client: asyncio.Transport) -> None:
         for _ in range(ROUNDS_MAX):

@@ -16,7 +16,7 @@ from lb.http.local_reply import Reply
 from lb.http.message import header_values
 from lb.http.routing import normalise_host
 from lb.http.static_mounts import Mount
-from lb.http.static_paths import add_trailing_slash, wants_page
+from lb.http.static_paths import add_trailing_slash, wants_fallback_page
 from lb.http.value_patterns import RequestValues
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
@@ -28,7 +28,7 @@ from lb.proxy.static.file_cache import (
     NeedsTrailingSlash,
     Representation,
 )
-from lb.proxy.static.responses import BUSY, NOT_FOUND, choose_variant, error_reply, send_selection
+from lb.proxy.static.responses import BUSY, NOT_FOUND, choose_variant, error_reply, send_file_response
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 TARGET_CACHED_MAX: Final = 256  # longest request target that is cached, in bytes
@@ -64,8 +64,8 @@ class StaticHandler:
             name = self._mount.file_name(received, target)
             if name is None:
                 return self._handle_missing(exchange, target.partition(b"?")[0].decode("latin-1"))
-            if self._mount.hides(name):
-                self._cache.report_hidden(name)
+            if self._mount.is_hidden_file(name):
+                self._cache.log_dotfile_hint(name)
                 return self._handle_missing(exchange, name)
             if len(key) <= TARGET_CACHED_MAX:
                 if len(self._names) >= ENTRIES_MAX:
@@ -138,7 +138,7 @@ class StaticHandler:
         if self._fallback:
             block = exchange.head.fields.block
             accept, destination = header_values(block, b"accept"), header_values(block, b"sec-fetch-dest")
-            is_page = wants_page("" if name == "." else name, accept, destination, self._cache.types)
+            is_page = wants_fallback_page("" if name == "." else name, accept, destination, self._cache.types)
             if is_page and self._serve_file(exchange, b"", self._fallback, fallback=True):
                 return True
         self._send_reply(exchange, NOT_FOUND)
@@ -170,7 +170,7 @@ class StaticHandler:
         selection = variant.full_selection
         if conditions is not UNCONDITIONAL and variant.status == OK:  # RFC 9110 13.2.1
             selection = variant.select(exchange.method, conditions)
-        send_selection(exchange, self._cache, variant, variant.head, selection, now)
+        send_file_response(exchange, self._cache, variant, variant.head, selection, now)
         return True
 
     def _is_allowed(self, guards: FileGuards, exchange: FilterExchange, variant: Representation) -> bool:
@@ -188,7 +188,7 @@ class StaticHandler:
             variant.real_path,
             variant.suffix,
         )
-        if not headers.used and len(path) + len(host or b"") <= TARGET_CACHED_MAX:
+        if not headers.was_queried and len(path) + len(host or b"") <= TARGET_CACHED_MAX:
             if len(self._allowed) >= ENTRIES_MAX:
                 self._allowed.clear()
             self._allowed[key] = guard is None

@@ -21,7 +21,7 @@ COMPARED_BYTES_MAX: Final = 64 * 1024**2  # the largest original whose copies ar
 _PIECE_BYTES: Final = 256 * 1024
 
 
-def compare_content(coding: str, copy: OpenFile, original: OpenFile, size: int) -> bool | None:
+def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, size: int) -> bool | None:
     """
     Return whether `copy` decompresses to `original`, or None if that cannot be determined.
 
@@ -35,7 +35,7 @@ def compare_content(coding: str, copy: OpenFile, original: OpenFile, size: int) 
         size: The size of the original, in bytes.
     """
     if size > COMPARED_BYTES_MAX:
-        return False if coding == "gzip" and _recorded_size(copy) != size % 2**32 else None
+        return False if coding == "gzip" and _gzip_uncompressed_size(copy) != size % 2**32 else None
     if coding == "br" and _brotli() is None:
         return None
     at = 0
@@ -49,7 +49,7 @@ def compare_content(coding: str, copy: OpenFile, original: OpenFile, size: int) 
     return at == size
 
 
-def _recorded_size(copy: OpenFile) -> int:
+def _gzip_uncompressed_size(copy: OpenFile) -> int:
     """Return the uncompressed size modulo 2**32, which ends a gzip file (RFC 1952 2.3.1)."""
     return int.from_bytes(copy.read(4, max(os.fstat(copy.fd).st_size - 4, 0)), "little")
 

@@ -34,7 +34,7 @@ def choose_variant(entry: CachedFile, block: bytes) -> Representation:
     return entry.original
 
 
-def send_selection(
+def send_file_response(
     exchange: FilterExchange,
     cache: FileCache,
     variant: Representation,

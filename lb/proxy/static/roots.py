@@ -81,7 +81,7 @@ class StaticRoots:
     def on_tick(self) -> None:
         """Publish the response counts, and close idle files."""
         for files, cache in self._caches.items():
-            cache.close_idle()
+            cache.close_idle_files()
             for status_class, count in enumerate(cache.responses):
                 if count:
                     cache.responses[status_class] = 0
