@@ -64,7 +64,8 @@ class Cors(Plugin["Cors.Config"]):
                 _validate_method(method)
             if "*" in self.expose and self.credentials:
                 raise ValueError(
-                    'browsers ignore "*" in expose for requests with credentials; list the headers instead'
+                    'the setting "expose" must not contain "*" if credentials are allowed, '
+                    "because browsers then ignore it; list the headers instead"
                 )
             for origin in self.origins:
                 if origin not in ("*", "null"):

@@ -17,12 +17,12 @@ from typing import Any, Literal, TypeVar
 from e2e.harness import UnixConnection
 from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
-from lb.admin.member_views import config_hash
 from lb.admin.middleware import wall_time
+from lb.admin.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeServer
 from lb.balance.outlier import Ejected, Ejection
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposals import RefusedError, RegistryStore
+from lb.cluster.registry_store import RefusedError, RegistryStore
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.config.diff import diff

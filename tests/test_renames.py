@@ -14,7 +14,7 @@ from lb.admin.middleware import as_problem
 from lb.admin.problems import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import lb
-from lb.cluster.proposals import RefusedError
+from lb.cluster.registry_store import RefusedError
 from lb.config.doc import list_keys
 from lb.config.load import ConfigErrors, load
 from lb.config.rollout import ROLLOUT_FILE, StoredRollout, read_stored_rollout

@@ -7,7 +7,7 @@ cannot disclose a secret (see `is_anonymous`). A proxied request always needs a 
 local proxy may serve the public internet.
 
 Each handler declares its required role in its `Operation`. A register token's access also depends
-on the backend (see `registration`).
+on the backend (see `register_token`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from lb.admin.middleware import (
 )
 from lb.admin.operations import Operation, Permission, required_permission, role_allows
 from lb.admin.problems import ApiProblem
-from lb.admin.registration import role_error, validate_register_target
+from lb.admin.register_token import role_error, validate_register_target
 from lb.admin.sessions import (
     SESSION_TTL_S,
     SessionStore,

@@ -13,9 +13,9 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.admin.member_views import query_members
 from lb.admin.middleware import JsonResponse, parse_seconds, respond, wall_time
 from lb.admin.operations import Operation, Permission
+from lb.admin.peer_calls import query_members
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
 from lb.net.ip import unmap_ipv4_network

@@ -32,8 +32,8 @@ from lb.admin.reads import cluster_summary_dict
 from lb.admin.writes import WriteHandlers, request_actor
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
-from lb.config.anonymous import privileged_settings
 from lb.config.cluster import MemberAddress
+from lb.config.privileged_settings import privileged_settings
 from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 from lb.admin import api_types as api
 from lb.balance.outlier import Ejected
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposals import RegistryStore
+from lb.cluster.registry_store import RegistryStore
 from lb.config.schema import Config
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus

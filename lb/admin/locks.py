@@ -35,7 +35,7 @@ from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import linearize_read
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
-from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.config.value_types import coerce_int
 from lb.registry import (
     AcquireLock,

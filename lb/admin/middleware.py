@@ -25,7 +25,7 @@ from pydantic_core import PydanticCustomError
 
 from lb.admin.operations import PURGE
 from lb.admin.problems import PROBLEM_KINDS, ApiProblem
-from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
 from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError

@@ -50,7 +50,7 @@ ROLE_PERMISSIONS: Final[dict[str, frozenset[Permission]]] = {
 
 
 def role_allows(role: str, permission: Permission) -> bool:
-    """Return whether a role has a permission. `registration` restricts register tokens further."""
+    """Return whether a role has a permission. `register_token` restricts register tokens further."""
     return permission in ROLE_PERMISSIONS[role]
 
 

@@ -22,9 +22,9 @@ from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.cluster import cluster_status_dict
 from lb.admin.controller_api import ControllerApi, with_counters
-from lb.admin.member_views import query_members
 from lb.admin.middleware import JsonResponse, respond, respond_text
 from lb.admin.operations import Operation, Permission
+from lb.admin.peer_calls import query_members
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     Views,

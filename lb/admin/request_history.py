@@ -16,9 +16,9 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
-from lb.admin.member_views import query_members
 from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operations import Operation, Permission
+from lb.admin.peer_calls import query_members
 from lb.admin.problems import ApiProblem
 from lb.errors import AccordError
 from lb.ipc.config_snapshot import ConfigSnapshot

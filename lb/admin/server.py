@@ -29,7 +29,6 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
 from lb.admin.locks import LockHandlers
-from lb.admin.member_views import cluster_view
 from lb.admin.metrics import ProbeHandlers
 from lb.admin.middleware import (
     BODY_BYTES_MAX,
@@ -41,6 +40,7 @@ from lb.admin.middleware import (
 )
 from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
+from lb.admin.peer_calls import cluster_view
 from lb.admin.reads import PluginHandlers, ReadHandlers
 from lb.admin.recent_stats import RecentStats
 from lb.admin.request_history import RequestLookup

@@ -16,7 +16,6 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.access import CALLER, caller_name
 from lb.admin.controller_api import ControllerApi, with_counters
-from lb.admin.member_views import abort_on_all_members, members_using_upstream, wait_all_members
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
@@ -28,6 +27,7 @@ from lb.admin.middleware import (
     wall_time,
 )
 from lb.admin.operations import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
+from lb.admin.peer_calls import abort_on_all_members, members_using_upstream, wait_all_members
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     backend_dict,
@@ -38,13 +38,13 @@ from lb.admin.reads import (
     upstream_entry,
 )
 from lb.admin.recent_stats import RecentStats
-from lb.admin.registration import (
+from lb.admin.register_token import (
     is_renewal,
     registration_dict,
     validate_register_fields,
     validate_register_target,
 )
-from lb.cluster.proposals import UnknownOutcome
+from lb.cluster.registry_store import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, coerce_int
 from lb.model import State

@@ -250,7 +250,8 @@ def is_local_instance(pid: int) -> bool:
 def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None:
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
     echo(
-        f"{data['name']}  {colourize_state(state)}  version {data['version']}  up {format_age(data['uptime_s'])}"
+        f"{data['name']}  {colourize_state(state)}  version {data['version']}  up "
+        f"{format_age(data['uptime_s'])}"
     )
     if data["not_ready_reason"]:
         echo(f"  not ready: {data['not_ready_reason']}")

@@ -22,8 +22,8 @@ from dataclasses import replace
 
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
-from lb.cluster.proposals import NoQuorum, NotStored, check_entry_size, unknown_outcome_error
 from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
+from lb.cluster.registry_store import NoQuorum, NotStored, check_entry_size, unknown_outcome_error
 from lb.cluster.replay import (
     BATCH_HEADER_BYTES,
     Batch,

@@ -13,8 +13,8 @@ from typing import Concatenate, ParamSpec
 
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
-from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.replica import Replica
 from lb.cluster.transport.peers import (
     CallRefused,

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from lb.cluster.feature_level import ROLLBACK_WINDOW_S, common_feature_level
-from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk_problem
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
+from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk_problem
 from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.membership import VOTERS_MAX, MemberChange
@@ -305,7 +305,9 @@ class LeaderTasks:
                 return  # The request is a retry after a lost response.
             if member.id in self._replica.registry.removed:
                 raise RefusedError(
-                    "removed", "this member ID was removed from the cluster", "join with a new member ID"
+                    "removed",
+                    "this instance was removed from the cluster",
+                    ("to rejoin, stop it, empty its data directory and start it again"),
                 )
             if before is not None:
                 self._require_unresponsive(before)

@@ -29,8 +29,8 @@ from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStag
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.member_state import HaltReason
 from lb.cluster.peer_diagnosis import ClusterLocation
-from lb.cluster.proposals import NoQuorum, NotStored, OnChange
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.registry_store import NoQuorum, NotStored, OnChange
 from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry, BadStateError
 from lb.cluster.store_bootstrap import StoreBootstrap

@@ -15,7 +15,7 @@ from lb.cluster.leader_tasks import MemberReport
 from lb.cluster.member_identity import MemberIdentity
 from lb.cluster.member_state import MemberState
 from lb.cluster.peer_diagnosis import ClusterLocation, MemberDiagnosis, diagnose_from_report, probe_member
-from lb.cluster.proposals import PROPOSAL_ERRORS, NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, NotStored, RefusedError, UnknownOutcome
 from lb.cluster.replica import Replica
 from lb.registry import (
     Actor,

@@ -18,7 +18,7 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.member_identity import MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
-from lb.cluster.proposals import DISK_FULL, DISK_HUNG, NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import DISK_FULL, DISK_HUNG, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
 from lb.cluster.status import Role as RoleWord
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable, RpcHandler
@@ -42,7 +42,7 @@ ROLES: Mapping[Role, RoleWord] = {
 
 class ClusterOperations(LeaderRpc):
     """
-    The operations of one `ClusterMember`. They raise the AccordError types defined in `proposals`.
+    The operations of one `ClusterMember`. They raise the AccordError types defined in `registry_store`.
     """
 
     def __init__(self, cluster: ClusterMember) -> None:

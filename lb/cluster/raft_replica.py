@@ -24,7 +24,7 @@ from lb.cluster import driver
 from lb.cluster.driver import TickScheduler, batching_delay, can_batch_ticks
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.pending import AttemptOutcome, PendingProposals, resolve_if_pending
-from lb.cluster.proposals import (
+from lb.cluster.registry_store import (
     DISK_FULL,
     DISK_HUNG,
     NoQuorum,

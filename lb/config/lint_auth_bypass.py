@@ -9,7 +9,7 @@ from typing import Final
 from lb import model
 from lb.config.plugin_refs import PluginEntry
 from lb.config.schema import Config, Route
-from lb.http.header_policy import fold_name, is_identity_header, is_url_override_header
+from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
 from lb.http.routing import Match, Router, normalise_pattern, value_conditions
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
@@ -78,7 +78,7 @@ def find_forgeable_conditions(config: Config) -> Iterator[str]:
     """Yield a warning for each route that serves requests by a header that names a user or an address."""
     for name, route in config.route.items():
         for header in route.header if route.respond is None else ():
-            folded = fold_name(header.encode())
+            folded = punctuation_to_dashes(header.encode())
             is_identity = is_identity_header(folded) or folded in (b"forwarded", b"x-real-ip")
             if is_identity and not is_url_override_header(folded):
                 yield (

@@ -16,7 +16,7 @@ from functools import cached_property
 
 import orjson
 
-from lb.admin.member_views import config_hash
+from lb.admin.peer_calls import config_hash
 from lb.config.load import LoadedConfig
 from lb.control.parser_process import config_to_dict, loaded_from_dict, loaded_to_dict
 from lb.ipc import channel

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from lb.admin import api_types as api
-from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, RegistryStore, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, RegistryStore, UnknownOutcome
 from lb.config.schema import Config
 from lb.errors import StartError, error_reason
 from lb.model import State

@@ -24,14 +24,14 @@ import orjson
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
-from lb.admin.member_views import VIEW_TIMEOUT_S, MemberApi, query_members
 from lb.admin.middleware import wall_time
+from lb.admin.peer_calls import VIEW_TIMEOUT_S, MemberApi, query_members
 from lb.admin.peer_fields import with_peer_fields
 from lb.admin.server import AdminServer, ProbeServer
 from lb.balance.outlier import Ejected
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposals import RefusedError
+from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.peers import PeerIdentity
 from lb.config.schema import Config
 from lb.control import certificates

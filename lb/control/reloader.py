@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from lb.admin import api_types as api
-from lb.cluster.proposals import RefusedError, RegistryStore
+from lb.cluster.registry_store import RefusedError, RegistryStore
 from lb.config.diff import ConfigDiff, auth_restart_keys, diff
 from lb.config.drift import find_backend_drift
 from lb.config.load import LoadedConfig, digests_match

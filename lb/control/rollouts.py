@@ -20,7 +20,7 @@ from typing import cast
 
 from lb.admin import api_types as api
 from lb.cluster.member import ClusterMember
-from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
+from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_digest
 from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from lb.cluster.proposals import PROPOSAL_ERRORS, RegistryStore
+from lb.cluster.registry_store import PROPOSAL_ERRORS, RegistryStore
 from lb.registry import ApplyFile, Registry, RemoveUpstream, Source
 from lb.registry.values import UPSTREAMS_MAX
 

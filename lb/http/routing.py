@@ -159,7 +159,7 @@ class Router:
         because browsers do repeat cookies.
         """
         match = self.route(listener, host, path, method, values.get)
-        if values.used and match.kind is MatchKind.FORWARD:
+        if values.was_queried and match.kind is MatchKind.FORWARD:
             for reading in values.other_readings():
                 if self.route(listener, host, path, method, reading).is_bypassed_by(match):
                     raise ClientError(400, AMBIGUOUS_VALUE)

@@ -73,7 +73,7 @@ from lb.proxy.clients.null_client import NULL_CLIENT, BackgroundClient
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.static.accel import AccelFilter
+from lb.proxy.static.accel_redirect import AccelFilter
 from lb.proxy.worker_state import WorkerState
 
 if TYPE_CHECKING:

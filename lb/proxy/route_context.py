@@ -8,7 +8,7 @@ from typing import Final
 from lb.model import UPGRADE, Route
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.plugins.chain import PluginChain
-from lb.proxy.static.accel import AccelRedirects
+from lb.proxy.static.accel_redirect import AccelRedirects
 from lb.telemetry.local_counters import LocalCounters, SlotCache
 from lb.telemetry.metric_names import METHODS, method_label
 from lb.telemetry.metrics import MetricsWriter

@@ -9,7 +9,7 @@ from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import Reply, render_reply
-from lb.http2.budget import MemoryBudget
+from lb.http2.memory_budget import MemoryBudget
 from lb.model import Listener
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.recent_requests import RecentRequests

@@ -179,7 +179,9 @@ def _check_applied_config(name: str, view: AppliedConfig) -> None:
         and all(type(backend.backup) is bool for backend in view.said.values())
     )
     if not valid or max(len(view.past), len(view.merged)) > PAST_VIEWS_MAX:
-        raise _invalid_backup(f"{name}: the last-applied config is invalid")
+        raise _invalid_backup(
+            f"upstream {name}: the backup's record of the config file's backends is invalid"
+        )
 
 
 def _invalid_backup(detail: str) -> RefusalError:

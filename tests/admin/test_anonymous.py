@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from admin.conftest import admin_with_tokens, bearer
 from lb.cli.root import lb
-from lb.config.anonymous import privileged_settings
 from lb.config.plugin_settings import build_settings_section
 from lb.config.plugins import discover_plugins
+from lb.config.privileged_settings import privileged_settings
 from lb.plugin.loader import load_plugin_class
 
 MARKER = "marker-0123456789"

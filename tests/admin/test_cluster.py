@@ -16,7 +16,7 @@ from cli.harness import run
 from lb.admin import cluster as admin_group
 from lb.admin.middleware import BODY_BYTES_MAX
 from lb.cluster.operations import _describe_lost_voters
-from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.registry import Restore
 

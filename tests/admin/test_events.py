@@ -19,7 +19,7 @@ from admin_harness import APP, FIRST, PATIENCE, AdminHarness, admin_harness_in
 from e2e.harness import UnixConnection
 from lb.admin import events
 from lb.admin.events import CLOSE_DETAILS, EventLog, event_dict
-from lb.cluster.proposals import NoQuorum
+from lb.cluster.registry_store import NoQuorum
 from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
     Actor,

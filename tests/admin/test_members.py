@@ -9,10 +9,10 @@ import pytest
 from admin_harness import APP, FIRST, AdminHarness
 
 from lb import __version__
-from lb.admin import member_views, reads
-from lb.admin.member_views import MemberApi, config_hash
+from lb.admin import peer_calls, reads
+from lb.admin.peer_calls import MemberApi, config_hash
 from lb.admin.problems import ApiProblem
-from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load
 from lb.model import Health
 from lb.registry import Command, Registry, RemoveUpstream, Reply
@@ -194,7 +194,7 @@ def test_write_that_waits_for_all_lists_lagging_members(office: AdminHarness) ->
 
     [(method, params)] = group.called
     assert (method, params["revision"]) == ("routed", 3)
-    assert params["seconds"] <= member_views.WAIT_ALL_TIMEOUT_S
+    assert params["seconds"] <= peer_calls.WAIT_ALL_TIMEOUT_S
     assert (plain["behind"], plain["unreachable"]) == (["c"], ["d", "e"])
     office.instance.routes_by_newest = False
     assert office.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]

@@ -13,7 +13,7 @@ from admin_harness import APP, FIRST, SECOND, AdminHarness
 from lb.admin import writes
 from lb.admin.problems import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
-from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.renames import public_name
 from lb.telemetry.metrics import MetricsSnapshot

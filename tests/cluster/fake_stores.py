@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lb.cluster.proposals import OnChange
+from lb.cluster.registry_store import OnChange
 from lb.cluster.replay import JournalState
 from lb.cluster.stores.journal import (
     EntriesCompacted,

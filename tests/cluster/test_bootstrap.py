@@ -16,8 +16,8 @@ from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEO
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_state import HaltReason
 from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
-from lb.cluster.proposals import RefusedError
 from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.resolver import LOOKUP_TIMEOUT_S
 from lb.config.cluster import Cluster as GroupConfig
 from lb.errors import StartError

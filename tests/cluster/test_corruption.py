@@ -19,8 +19,8 @@ from lb.cluster import recovery
 from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposals import NoQuorum, RefusedError
 from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.registry_store import NoQuorum, RefusedError
 from lb.errors import StartError
 from lb.registry import ChangeStamp, Member, Registry
 from lb.storage.data_dir import lock_data_dir

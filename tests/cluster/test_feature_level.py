@@ -12,7 +12,7 @@ from next_version import NEXT, next_version
 
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_monitor import MemberMonitor
-from lb.cluster.proposals import RefusedError
+from lb.cluster.registry_store import RefusedError
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Command, Member, Registry
 from simulator.virtual_loop import run_virtually
 

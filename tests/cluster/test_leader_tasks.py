@@ -14,8 +14,8 @@ import pytest
 from next_version import NEXT, next_version
 
 from lb.cluster.leader_tasks import LeaderTasks, MemberReport
-from lb.cluster.proposals import NoQuorum
 from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.registry_store import NoQuorum
 from lb.cluster.state_machine import AppliedEntry
 from lb.model import State
 from lb.raft.membership import MemberChange

@@ -28,8 +28,8 @@ from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
 from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposals import NoQuorum, NotStored, RefusedError
 from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError
 from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.config.schema import Cluster as GroupConfig

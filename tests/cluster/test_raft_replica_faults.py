@@ -11,7 +11,7 @@ import pytest
 
 from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put
 from lb.cluster.pending import PendingProposals
-from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
 from lb.cluster.state_machine import CannotApplyError, StateMachine
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (

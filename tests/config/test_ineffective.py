@@ -110,7 +110,7 @@ def test_setting_without_effect_is_rejected(folder: ConfigDir, settings: str, me
         ("use = 'cors', origins = 'https://a.example:443'", 'write "https://a.example"'),
         ("use = 'cors', origins = 'https://user@a.example'", "not an origin that a browser can send"),
         ("use = 'cors', origins = '*', methods = 'put'", 'write "PUT"'),
-        ("use = 'cors', origins = 'https://a', credentials = true, expose = '*'", "browsers ignore"),
+        ("use = 'cors', origins = 'https://a', credentials = true, expose = '*'", "browsers then ignore"),
         ("use = 'fault', abort = '1%', delay = '2s'", "delay has no effect"),
         ("use = 'fault', delay_share = '1%', status = 500", "status has no effect"),
         ("use = 'fault', header = 'x-request-id'", "plugins cannot read"),

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cluster.fake_stores import FileStore
-from lb.cluster.proposals import NoQuorum, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, UnknownOutcome
 from lb.config.schema import Config
 from lb.control.backend_sync import (
     MEMORY_FILE,

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cluster.fake_stores import FileStore
-from lb.cluster.proposals import NotStored, RefusedError
+from lb.cluster.registry_store import NotStored, RefusedError
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.rollout import AppliedRollout
 from lb.config.schema import Config

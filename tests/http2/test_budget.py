@@ -10,7 +10,10 @@ from contextlib import suppress
 import pytest
 
 from http2.harness import PREFACE, SETTINGS, frame
-from lb.http2.budget import (
+from lb.http2.codes import ErrorCode
+from lb.http2.connection import ACKNOWLEDGEMENTS_MAX, UNWRITTEN_MAX, Connection
+from lb.http2.events import ConnectionClosed, RequestReceived
+from lb.http2.memory_budget import (
     PROGRESS_BYTES_MIN,
     READER_BYTES,
     READER_S,
@@ -18,9 +21,6 @@ from lb.http2.budget import (
     MemoryAccount,
     MemoryBudget,
 )
-from lb.http2.codes import ErrorCode
-from lb.http2.connection import ACKNOWLEDGEMENTS_MAX, UNWRITTEN_MAX, Connection
-from lb.http2.events import ConnectionClosed, RequestReceived
 from lb.http2.sender import (
     CONTINUATION,
     DATA,

@@ -15,8 +15,8 @@ from h2.settings import SettingCodes
 
 from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from http2.test_budget import GET, KIB, Frames
-from lb.http2.budget import PROGRESS_BYTES_MIN, UNCOUNTED_BYTES_MAX, MemoryBudget
 from lb.http2.codes import ErrorCode
+from lb.http2.memory_budget import PROGRESS_BYTES_MIN, UNCOUNTED_BYTES_MAX, MemoryBudget
 from lb.http2.sender import DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM
 from lb.http2.settings import RESET_RATE_LIMIT
 from lb.model import ListenerTimeouts, Respond, Route

@@ -457,7 +457,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_call(self, body: bytes) -> None:
         if len(body) < _CALL.size:
-            raise BadFrameError("truncated call from a cluster member")
+            raise BadFrameError("a cluster member sent an incomplete request")
         call_id, size = _CALL.unpack_from(body)
         name = body[_CALL.size : _CALL.size + size]
         params = _parse_json_object(body[_CALL.size + size :])

@@ -27,7 +27,7 @@ from uuid import uuid4
 import orjson
 
 from lb.cluster.member import ClusterMember
-from lb.cluster.proposals import PROPOSAL_ERRORS
+from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount

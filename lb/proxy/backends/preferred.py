@@ -15,7 +15,8 @@ class PreferredEndpointIndex:
     def __init__(self, endpoints: Sequence[LiveEndpoint], policy: str, rng: random.Random) -> None:
         self.endpoints = endpoints
         self.names = tuple(live.name for live in endpoints)
-        # Policies that count requests are notified only as the upstream's own balancer.
+        # Only the upstream's main balancer learns when requests start and end, so a policy that
+        # counts requests cannot be used here.
         self._policy = "hash" if policy == "hash" else "round_robin"
         self._rng = rng
         self._balancers: dict[str, Balancer[LiveEndpoint]] = {}  # At most one per backend.

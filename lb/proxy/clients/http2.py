@@ -20,7 +20,6 @@ from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.parser import HEAD_CACHED_MAX
 from lb.http2 import settings as engines
-from lb.http2.budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, MemoryAccount
 from lb.http2.codes import ErrorCode
 from lb.http2.events import (
     ConnectionClosed,
@@ -33,6 +32,7 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
+from lb.http2.memory_budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, MemoryAccount
 from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, headers_memory_size
 from lb.http2.translate import Fields, lines_to_fields, request_from_h2
 from lb.model import Listener
@@ -587,7 +587,7 @@ class Http2Connection(Http2Socket):
     def proxy_header(self, version: str, address: str) -> bytes:
         return build_proxy_header(self._transport, self.proxy_addresses, version, address)
 
-    # Memory: see `lb.http2.budget`.
+    # Memory: see `lb.http2.memory_budget`.
 
     @property
     def can_read_ahead(self) -> bool:

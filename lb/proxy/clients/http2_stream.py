@@ -15,8 +15,8 @@ from lb.http.message import RequestFields, RequestHead, ResponseHead, header_val
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import connection_auth_scheme
 from lb.http2 import grpc
-from lb.http2.budget import PROGRESS_BYTES_MIN
 from lb.http2.codes import ErrorCode
+from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.sender import OBJECT_BYTES, H2ClosedError
 from lb.http2.stream import QUEUED_MAX
 from lb.http2.translate import HTTP2, Fields, lines_to_fields, trailers_to_fields, trailers_to_lines

@@ -10,7 +10,7 @@ from lb.http.file_guards import GuardTable
 from lb.http.static_mounts import Mount
 from lb.model import Files, Listener, Route, WorkerConfig
 from lb.proxy.route_context import StaticHook
-from lb.proxy.static.accel import AccelRedirects, InternalRoute
+from lb.proxy.static.accel_redirect import AccelRedirects, InternalRoute
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
 from lb.proxy.static.handler import StaticHandler
 from lb.telemetry.metrics import MetricsWriter
