@@ -24,7 +24,6 @@ from http2.harness import connect
 from lb.model import Files, Route
 from lb.proxy.static import precompressed
 from lb.proxy.static.file_cache import HASHED_BYTES_MAX, STAT_INTERVAL_S, format_mtime
-from lb.proxy.static.io_threads import OpenFile
 from lb.support.safe_open import open_beneath
 from wire.harness import (
     DEADLINE_S,
@@ -192,28 +191,37 @@ def test_editing_a_file_retires_its_precompressed_copy_until_that_is_rebuilt(fol
         until(lambda: get() == zipped, "the rebuilt copy")
 
 
-def test_brotli_file_that_cannot_be_compared_must_not_look_outdated(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("size", "reason"), [(1, "the brotli package"), (65 * 1024**2, "than 64 MiB")])
+def test_precompressed_file_that_cannot_be_compared_is_ignored(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, size: int, reason: str
 ) -> None:
     monkeypatch.setattr(precompressed, "_brotli", lambda: None)
-    for name, mtime, zipped in (("new", 1e9, CSS), ("old", 1e9 - 1, CSS), ("sibling", 1e9, b"old")):
-        for suffix, content in (("", CSS), (".br", brotli.compress(CSS)), (".gz", gzip.compress(zipped))):
-            (folder / (name + suffix)).write_bytes(content)
-        os.utime(folder / name, (1e9, 1e9))
-        os.utime(folder / f"{name}.br", (mtime, mtime))
+    with (folder / "a").open("wb") as file:
+        file.truncate(size)
+    (folder / "a.br").write_bytes(brotli.compress(b"old"))
+    (folder / "a.gz").write_bytes(gzip.compress(b"old")[:-4] + size.to_bytes(4, "little"))
     with serving(folder) as proxy:
-        codings = [ask(proxy, f"/s/{name}", Accept_Encoding="br")[1] for name in ("new", "old", "sibling")]
-    assert [each.get("content-encoding") for each in codings] == ["br", None, None]
+        for coding in ("br", "gzip"):
+            status, fields, _ = ask(proxy, "/s/a", "HEAD", Accept_Encoding=coding)
+            assert (status, fields.get("content-encoding")) == (200, None)
+    assert caplog.text.count(reason) == 1
 
 
-def test_gzip_file_that_is_too_large_to_compare_must_record_the_right_size(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(precompressed, "COMPARED_BYTES_MAX", 1)
-    (folder / "a.css.gz").write_bytes(gzip.compress(CSS))
-    copy, original = (OpenFile(os.open(folder / name, os.O_RDONLY)) for name in ("a.css.gz", "a.css"))
-    assert precompressed.decompresses_to_original("gzip", copy, original, len(CSS)) is None
-    assert precompressed.decompresses_to_original("gzip", copy, original, len(CSS) + 1) is False
+def test_download_of_a_huge_undated_file_resumes_only_in_the_same_version(folder: Path) -> None:
+    path = folder / "a.img"
+    with path.open("wb") as file:
+        file.truncate(1024**3)
+    os.utime(path, (0, 0))
+    with serving(folder) as proxy:
+        tag = ask(proxy, "/s/a.img", "HEAD")[1]["etag"]
+    with serving(folder) as proxy:
+        assert ask(proxy, "/s/a.img", Range="bytes=5-6", If_Range=tag)[0] == 206
+    with path.open("r+b") as edited:
+        edited.seek(100_000)  # No sample covers this byte.
+        edited.write(b"x")
+    os.utime(path, (0, 0))
+    with serving(folder) as proxy:
+        assert ask(proxy, "/s/a.img", "HEAD", If_Match=tag)[0] == 412
 
 
 def test_download_of_a_huge_file_resumes_in_a_new_worker(folder: Path) -> None:

@@ -33,7 +33,7 @@ from lb.http.message import build_response_head
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_bundler_output, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
-from lb.proxy.static.precompressed import decompresses_to_original
+from lb.proxy.static.precompressed import decompresses_to_original, describe_unverified
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
@@ -196,6 +196,7 @@ class FileCache:
         self._devices: dict[int, bool] = {}
         self._log_throttle = LogThrottle(60.0)
         self._next_dotfile_check = 0.0
+        self._reported_unverified = False
         self._closed_at = 0.0
 
     def close(self) -> None:
@@ -367,8 +368,7 @@ class FileCache:
         first = self._load_variant(file, name, "", "")
         variants = {"": first}
         unused: dict[str, FileStamp | None] = {}
-        outdated = False
-        for coding, suffix in reversed(CODINGS):  # gzip is first, because Brotli may be undecidable.
+        for coding, suffix in CODINGS:
             path = self._full_path(name + suffix)
             try:
                 copy = self._open(name + suffix)
@@ -377,10 +377,16 @@ class FileCache:
             except OSError:
                 unused[path] = file_stamp(path)
                 continue
-            if same or (same is None and not outdated and variant.stamp[3] >= first.stamp[3]):
+            if same:
                 variants[coding] = variant
             else:
-                unused[path], outdated = variant.stamp, True
+                unused[path] = variant.stamp
+            if same is None and not self._reported_unverified:
+                self._reported_unverified = True
+                log.warning(
+                    "files: %r in %s is ignored, because it cannot be compared with its original: %s",
+                    *(name + suffix, self.settings.folder, describe_unverified(first.size)),
+                )
         if len(variants) > 1:
             for variant in variants.values():
                 variant.lines += b"\r\nVary: Accept-Encoding"
@@ -438,7 +444,10 @@ class FileCache:
             return variant
         variant.file = file
         hashed = stamp[2] <= (HASHED_BYTES_MAX if modified else UNDATED_HASHED_BYTES_MAX)
-        variant.set_etag(self._compute_etag(file, stamp) if hashed else _sampled_etag(file, stamp))
+        changed_ns = stamp[3] if modified else stamp[4]  # A placeholder mtime identifies no version.
+        variant.set_etag(
+            self._compute_etag(file, stamp) if hashed else _sampled_etag(file, stamp[2], changed_ns)
+        )
         return variant
 
     def _is_mutable_page(self, name: str) -> bool:
@@ -493,15 +502,14 @@ def _is_recently_modified(stamp: FileStamp) -> bool:
     return stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
 
 
-def _sampled_etag(file: OpenFile, stamp: FileStamp) -> bytes:
+def _sampled_etag(file: OpenFile, size: int, changed_ns: int) -> bytes:
     """
-    Return an ETag for a large file from its size, its mtime and a few pieces of its content.
+    Return an ETag for a large file from its size, its time of change and a few pieces of its content.
 
-    It does not depend on the process, the machine or the inode, so a download can resume anywhere.
-    The pieces tell apart most releases in which all files have the same mtime.
+    It does not depend on the process, the machine or the inode, so a download can resume wherever
+    the file has the same time. The pieces tell apart most releases in which all files have one mtime.
     """
-    size = stamp[2]
-    digest = blake2b(b"%d %d" % (size, stamp[3]), digest_size=_TAG_BYTES)
+    digest = blake2b(b"%d %d" % (size, changed_ns), digest_size=_TAG_BYTES)
     for index in range(_SAMPLES):
         digest.update(file.read(_SAMPLE_BYTES, (size - _SAMPLE_BYTES) * index // (_SAMPLES - 1)))
     return _format_etag(digest.hexdigest())

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import gzip
 import importlib
-import os
 import zlib
 from collections.abc import Iterator
 from functools import cache
@@ -34,9 +33,7 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
         original: The uncompressed file.
         size: The size of the original, in bytes.
     """
-    if size > COMPARED_BYTES_MAX:
-        return False if coding == "gzip" and _gzip_uncompressed_size(copy) != size % 2**32 else None
-    if coding == "br" and _brotli() is None:
+    if size > COMPARED_BYTES_MAX or (coding == "br" and _brotli() is None):
         return None
     at = 0
     try:
@@ -49,9 +46,11 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
     return at == size
 
 
-def _gzip_uncompressed_size(copy: OpenFile) -> int:
-    """Return the uncompressed size modulo 2**32, which ends a gzip file (RFC 1952 2.3.1)."""
-    return int.from_bytes(copy.read(4, max(os.fstat(copy.fd).st_size - 4, 0)), "little")
+def describe_unverified(size: int) -> str:
+    """Explain why `decompresses_to_original` returned None for an original of `size` bytes."""
+    if size > COMPARED_BYTES_MAX:
+        return f"the original is larger than {COMPARED_BYTES_MAX // 1024**2} MiB"
+    return "that requires version 1.2 or later of the brotli package; install it in Accord's environment"
 
 
 def _gzip_pieces(copy: OpenFile) -> Iterator[bytes]:
