@@ -166,3 +166,24 @@ def test_background_revalidation_does_not_store_the_file(routes: list[Route], le
         assert ask(proxy, "/")[2] == b"page"
         await_background(proxy)
         assert ask(proxy, "/")[::2] == (403, b"denied")
+
+
+@pytest.mark.parametrize("status", [b"200 OK", b"304 Not Modified"])
+def test_range_applies_to_the_file_when_a_cached_page_becomes_a_redirect(
+    routes: list[Route], status: bytes
+) -> None:
+    policy = (b"Cache-Control: public, max-age=60", b'ETag: "a"')
+    redirect = response(b"", REDIRECT, *policy, status=status)
+    responses = [response(b"page", *policy), redirect, response(b"denied", status=b"403 Forbidden")]
+
+    def script(connection: Connection, _: int) -> None:
+        while connection.request() is not None:
+            connection.send(responses.pop(0))
+
+    routes[0] = replace(routes[0], cache=RouteCache())
+    with Origin(script) as origin, Proxy([origin], routes=routes) as proxy:
+        proxy.install(replace(proxy._plans, cache_memory=64 << 20))
+        assert ask(proxy, "/")[2] == b"page"
+        age_cache(proxy, 120)
+        assert ask(proxy, "/", Range="bytes=10-19")[::2] == (206, CONTENT[10:20])
+        assert ask(proxy, "/")[::2] == (403, b"denied")

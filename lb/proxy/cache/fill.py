@@ -142,7 +142,8 @@ class CacheFill(ResponseFilter):
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         stale, exchange, self._state = self._stale, self._exchange, _FORWARDING
-        if stale is not None and head.status == 304 and stale.validators:
+        # A 304 with X-Accel-Redirect names a file, so it does not confirm the stored body.
+        if stale is not None and head.status == 304 and stale.validators and not head.fields.accel_redirect:
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
         elif self._is_failure_status(head.status) and self._can_serve_stale(now):
             assert stale is not None, "internal error: no stale response is cached"
