@@ -11,6 +11,7 @@ cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-h
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import partial, reduce
 from typing import Final, NamedTuple
@@ -23,8 +24,8 @@ from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
-from lb.http.paths import normalise_path
-from lb.http.routing import path_matches
+from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
+from lb.http.routing import normalise_pattern, path_matches
 from lb.telemetry.access_log_format import COMBINED, HEADER_FIELDS, TEMPLATE_FIELDS, parse_template
 
 # The health check keys that only some types of check use.
@@ -36,6 +37,8 @@ _HEALTH_KEY_TYPES: Final = {
     "service": ("grpc",),
 }
 _OIDC_CALLBACK: Final = "/-/login"  # The oidc plugin's default.
+# The text that starts every match of an anchored regular expression without alternatives.
+_LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])[^|]*")
 _REMOVE: Final = "remove it"
 _BUILTIN_DEFAULTS: Final = Upstream(health=Health())
 
@@ -60,6 +63,9 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
             yield from _with_path_prefix(
                 ("route", name, "plugins", index), _check_route_plugin(entry, route, config)
             )
+            yield from _with_path_prefix(
+                ("route", name, "plugins", index), _check_strip_prefix(index, route, config)
+            )
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         yield from _with_path_prefix(path, _check_plugin(entry))
     defaults = config.upstream_defaults or Upstream()
@@ -77,6 +83,9 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     """
     if _non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
         yield "[cache] is not used, because no route has cache = true"
+    if not config.cache.memory:  # This turns caching off without a change to each route.
+        for name in (name for name, route in config.route.items() if route.cache):
+            yield f"route.{name}.cache is not used, because cache.memory is 0"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
     if _non_default_keys(config.acme) and not any(each.acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
@@ -130,13 +139,6 @@ def _check_instance(config: Config) -> Iterator[IneffectiveSetting]:
     kubernetes = config.kubernetes
     if (kubernetes.server or "").startswith("http://") and _non_default_keys(kubernetes, "ca"):
         yield _no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
-    if not config.cache.memory:
-        for name in (name for name, route in config.route.items() if route.cache):
-            yield IneffectiveSetting(
-                ("route", name, "cache"),
-                "cache has no effect, because cache.memory is 0",
-                "increase memory in [cache], or remove this key",
-            )
 
 
 def _check_redaction(config: Config) -> Iterator[IneffectiveSetting]:
@@ -196,8 +198,11 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
         )
     if route.respond is not None and route.timeout:
         yield _no_effect_finding("timeout", "on a fixed response")
-    if route.method and not {"GET", "HEAD"} & set(route.method):
-        for key in _non_default_keys(route, "files", "cache"):
+    methods = set(route.method)
+    if methods and not methods & {"GET", "HEAD"}:
+        # With `cache`, a write invalidates the responses that other routes have cached.
+        keys = ("files", "cache") if methods <= {"OPTIONS", "TRACE"} else ("files",)
+        for key in _non_default_keys(route, *keys):
             yield _no_effect_finding(
                 key, "on a route that matches neither GET nor HEAD", 'add "GET" to method'
             )
@@ -244,6 +249,47 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
                 " no login can finish",
                 "set callback and logout to paths that this route matches, or add them to its path",
             )
+
+
+def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    """Find a `strip_prefix`, in the route's plugin at `index`, that no request of the route has."""
+    entry = route.plugins[index]
+    written = entry.settings.get("strip_prefix")
+    if entry.use != "rewrite" or not route.path or not isinstance(written, str):
+        return
+    listeners = [config.listener[name] for name in route.listener or config.listener]
+    earlier = [
+        *config.plugins.use,
+        *(use for each in listeners for use in each.plugins),
+        *route.plugins[:index],
+    ]
+    if any(use.use == "rewrite" or config.plugins.dirs or config.plugins.enable for use in earlier):
+        return  # An earlier plugin may change the path.
+    try:
+        prefix = _plain_directory(normalise_path(written))
+    except ClientError:
+        return  # The plugin reports an invalid path, and also a wildcard.
+    if "*" not in written and not any(_may_be_below(pattern, prefix) for pattern in route.path):
+        yield _no_effect_finding(
+            "strip_prefix",
+            f"here, because no path that this route matches is {quote_value(written)} or lies below it",
+            "use whole segments from the start of the route's path, or remove it",
+        )
+
+
+def _may_be_below(pattern: str, prefix: str) -> bool:
+    """Whether a route's path pattern may match a path below `prefix`, which ends with a slash."""
+    if pattern[0] == "~":
+        literal = _LITERAL_START.fullmatch(pattern)
+        start = literal[1] if literal else ""
+    else:
+        start = _plain_directory((normalise_pattern(pattern) or "").removeprefix("="))
+    return start.startswith(prefix) or (pattern[0] != "=" and prefix.startswith(start))
+
+
+def _plain_directory(path: str) -> str:
+    """Return one spelling for all equivalents of a normalised path, with a trailing slash."""
+    return decode_punctuation(normalise_aggressively(path)).rstrip("/") + "/"
 
 
 def _has_oidc_route(config: Config, callback: str) -> bool:

@@ -246,7 +246,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "server": 'write response_header = "50s", stall = "50s"',
         "read": 'write response_header = "60s", stall = "60s"',
         "client": 'set it in the listener: timeouts = { stall = "30s" }',
-        "queue": 'write limits = { queue_timeout = "1s" }',
+        "queue": 'write limits = { requests_per_backend = 100, queue_timeout = "1s" }',
         "check": 'write health = { timeout = "2s" }',
     },
     "a health check": {

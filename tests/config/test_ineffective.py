@@ -17,6 +17,7 @@ UNIX = "listener.web.address = 'unix:/run/a.sock'; "
 CLUSTER = "cluster.listen = '127.0.0.1:9901'; "
 SECRET = f"'{'s' * 32}'"
 OIDC = f"use = 'oidc', issuer = 'https://a.example', client_id = 'a', cookie_secret = {SECRET}"
+STRIP = "route.r.plugins = { use = 'rewrite', strip_prefix = '/api/' }; route.r.path = "
 JWT = f"use = 'jwt', algorithms = 'HS256', secret = {SECRET}"
 
 
@@ -53,9 +54,13 @@ def config_with(settings: str) -> str:
         (FIXED + "route.f.timeout = '1s'", "timeout has no effect"),
         (FIXED + "route.f.upgrade = 'spdy/3.1'", "upgrade has no effect"),
         ("u.protocol = 'h2'; route.r.upgrade = 'spdy/3.1'", "upgrade has no effect"),
-        ("route.r.method = 'POST'; route.r.cache = true", "cache has no effect"),
+        ("route.r.method = 'OPTIONS'; route.r.cache = true", "cache has no effect"),
         ("route.r.method = 'POST'; route.r.files = '.'", "files has no effect"),
-        ("cache.memory = '0'; route.r.cache = true", "cache.memory is 0"),
+        (STRIP + "'/v1'", "strip_prefix has no effect"),
+        (STRIP + "['/apis', '/v1/api']", "strip_prefix has no effect"),
+        (STRIP + "'/ap'", "strip_prefix has no effect"),
+        (STRIP + "'=/'", "strip_prefix has no effect"),
+        (STRIP + "'~^/v[12]/api'", "strip_prefix has no effect"),
         ("listener.web.limits.request_line = '64KiB'", "above limits.header_size"),
         (UNIX + "listener.web.limits.connections_per_client = 5", "on a Unix socket"),
         (UNIX + "listener.web.proxy_protocol = true; listener.web.trusted_proxies = '::1'", "rejects every"),
@@ -159,6 +164,10 @@ def test_plugin_setting_without_effect_is_rejected(folder: ConfigDir, entry: str
         "upstream_defaults.tls.server_name = 'a.example'",
         "u.backends = 'srv://_a._tcp.b'; u.tls.verify = false",
         "route.r.split_by = 'cookie:a'",
+        "route.r.method = 'POST'; route.r.cache = true",
+        *(STRIP + path for path in ("'/'", "'=/api'", "'/%61pi/v1'", "['/v1', '/api']")),
+        *(STRIP + path for path in ("'~^/ap'", "'~^/x?api'", "'~^/v1|^/api'", "'~[.]php$'")),
+        STRIP + "'/v1'; listener.web.plugins = { use = 'rewrite', add_prefix = '/api' }",
         "route.r.path = '~^a?/b'",
         FIXED + "route.f.upgrade = []",
         "u.host_header = '[::1]:80'; u.health = { path = '/', host = '10.0.0.1:80' }",
@@ -178,6 +187,7 @@ def test_harmless_setting_is_accepted_and_can_be_shown(folder: ConfigDir, settin
     ("settings", "warning"),
     [
         ("cache.memory = '1GiB'", "[cache] is not used"),
+        ("cache.memory = '0'; route.r.cache = true", "route.r.cache is not used"),
         ("acme.email = 'ops@example.com'", "[acme] is not used"),
         (CLUSTER + "cluster.store = 'etcd://a'; cluster.voters = 5", "cluster.voters is not used"),
         ("listener.web.upstream = 'b'; upstream.b.backends = []", "listener.web.upstream is not used"),
