@@ -130,8 +130,9 @@ def parse_tags(value: Any) -> tuple[str, ...]:
     whole = [tag.strip() for each in tags for tag in each.split(",")]
     if wildcard := next((tag for tag in whole if tag.endswith("*")), ""):
         raise ApiProblem("bad-request", f'"*" is not a wildcard in the tag {wildcard[:80]}', "list each tag")
-    # Spaces separate the tags in Surrogate-Key, but are part of a tag in Cache-Groups.
-    return tuple(dict.fromkeys([*whole, *(word for tag in whole for word in tag.split())]))
+    # Spaces and `|` separate the tags in some headers, but are part of a tag in Cache-Groups.
+    words = (word for tag in whole for word in tag.replace("|", " ").split())
+    return tuple(dict.fromkeys([*whole, *words]))
 
 
 def parse_purge_path(value: object) -> str:

@@ -20,7 +20,6 @@ _TAG_HEADERS: Final = frozenset(
         "cache-tags",
         "purge-cache-tags",
         "surrogate-key",
-        "x-cache-tag",
         "x-cache-tags",
         "x-magento-tags",
         "xkey",
@@ -37,7 +36,9 @@ _SELECTING: Final = re.compile(
     r"|\Ax-(?:host|content-type)\Z"
 )
 _HARMLESS: Final = frozenset({"idempotency-key", "fastly-soft-purge", "soft-purge", "x-api-key"})
-_REGEX_SYNTAX: Final = re.compile(r"[*+(\[{|^$\\]|%(?:5[BCE]|7[BC])", re.IGNORECASE)
+# Signs that a path is a pattern. URL encoders write `*` as `%2A`, `+` as `%2B` and `$` as `%24`.
+_PATTERN_SIGN: Final = re.compile(r"\*|%2A|\.(?:\+|%2B)|(?:\$|%24)\Z", re.IGNORECASE)
+_REGEX_SYNTAX: Final = re.compile(r"[*+(\[{|^$\\]|%(?:2[48AB]|5[BCE]|7[BC])", re.IGNORECASE)
 _PLAIN_TAG: Final = re.compile(r"[^*+?()\[\]^$\\]+")
 
 
@@ -65,7 +66,7 @@ def parse_purge_request(path: str, headers: Sequence[tuple[str, str]]) -> PurgeR
         elif name == _MAGENTO_HEADER or name in _TAG_HEADERS:
             tags += _parse_tag_header(name, value)
         elif name in _METHOD_HEADERS and value.lower() in ("default", "exact", "regex"):
-            is_regex = value.lower() == "regex"
+            is_regex = is_regex or value.lower() == "regex"
         elif _SELECTING.search(name) and name not in _HARMLESS:
             detail = f"the header {given[:80]} is not supported in a PURGE request, so nothing was purged"
             raise ApiProblem("bad-request", detail, _HINT)
@@ -73,7 +74,9 @@ def parse_purge_request(path: str, headers: Sequence[tuple[str, str]]) -> PurgeR
         return PurgeRequest(path="/", all_hosts=True)
     if tags:
         return PurgeRequest(tuple(dict.fromkeys(tags)))
-    return PurgeRequest(path=_enclosing_directory(path) if is_regex or "*" in path else f"={path}")
+    if is_regex or _PATTERN_SIGN.search(path):
+        return PurgeRequest(path=_enclosing_directory(path))
+    return PurgeRequest(path=f"={path}")
 
 
 def _parse_tag_header(name: str, value: str) -> list[str]:

@@ -407,7 +407,8 @@ def parse_cache_tags(lines: bytes) -> frozenset[str]:
     for value in header_values(lines, b"cache-tag"):
         tags += value.split(b",")  # A Cache-Tag item may contain spaces.
     for value in _TAGS_LINE.findall(lines):
-        tags += value.replace(b",", b" ").split()  # Separators may be commas, spaces or both.
+        # A PURGE request is split at the same separators, so that it finds these tags.
+        tags += value.replace(b",", b" ").replace(b"|", b" ").split()
     return frozenset(tag.strip().decode("latin-1") for tag in tags if tag.strip())
 
 

@@ -34,6 +34,7 @@ def told(office: AdminHarness) -> list[list[str]]:
         (["--tag", "a", "--tag", "b"], [["a", "", "", ""], ["b", "", "", ""]]),
         (["--tag", "a, b"], [["a", "", "", ""], ["b", "", "", ""]]),
         (["--tag", "a b"], [["a b", "", "", ""], ["a", "", "", ""], ["b", "", "", ""]]),
+        (["--tag", "a|b"], [["a|b", "", "", ""], ["a", "", "", ""], ["b", "", "", ""]]),
         (["--host", "Shop.Example."], [["", "shop.example", "", ""]]),
         (["--path", "/a//b/"], [["", "", "/a/b", ""]]),
         (["--path", "=/"], [["", "", "=/", ""]]),
@@ -76,6 +77,10 @@ def test_purge_that_cannot_match_is_rejected(office: AdminHarness, words: list[s
         ("shop.example", "/.*", ["", "shop.example", "/", ""]),
         ("127.0.0.1", "/a/.*", ["", "", "/a", ""]),
         ("shop.example", "/a/*", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/%2A", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/.+", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/b$", ["", "shop.example", "/a", ""]),
+        ("shop.example", "/a/c++", ["", "shop.example", "=/a/c++", ""]),
         # These also match /a/post-2, so the whole directory is purged.
         ("shop.example", "/a/post*", ["", "shop.example", "/a", ""]),
         ("shop.example", "/a/post.*", ["", "shop.example", "/a", ""]),
@@ -123,6 +128,7 @@ def test_purge_method_applies_its_headers(
         {"X-Magento-Tags-Pattern": "cat_p"},
         {"X-Cache-Tags": "(a|b)(,.+)?$"},
         {"xkey": ""},
+        {"X-Cache-Tag": "a"},  # The cache does not read this header from responses.
         {"X-Purge-Regex": "^/a"},
         {"X-Purge-Method": "other"},
         {"X-Url": "/b"},

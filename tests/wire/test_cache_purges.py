@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from lb.admin.purge_request import parse_purge_request
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script
 from wire.harness import DEADLINE_S, LISTENER, Connection, Proxy, read_response, response, until
@@ -61,7 +62,9 @@ def test_path_purge_covers_other_spellings(page: str, pattern: str) -> None:
         assert [body(ask(proxy, path)) for path in (page, "/a,b:c")] == [b"3", b"2"]
 
 
-def test_purge_by_the_url_that_the_backend_knows() -> None:
+@pytest.mark.parametrize("host", ["a", "inner.example"])
+@pytest.mark.parametrize("path", ["=/app/page", "=/page"])
+def test_purge_by_the_url_that_the_backend_knows(host: str, path: str) -> None:
     hooks = """
     def on_request(self, req):
         req.rewrite("/page")
@@ -70,8 +73,18 @@ def test_purge_by_the_url_that_the_backend_knows() -> None:
     with caching(counting_script(MINUTE)) as (proxy, _):
         install(proxy, {"rewrites": hooks})
         assert body(ask(proxy, "/app/page")) == body(ask(proxy, "/app/page")) == b"1"
-        purge(proxy, host="inner.example", path="=/page")
+        purge(proxy, host=host, path=path)
         assert body(ask(proxy, "/app/page")) == b"2"
+
+
+@pytest.mark.parametrize("name", ["Cache-Tags", "Surrogate-Key", "xkey"])
+@pytest.mark.parametrize("value", ["a|b", "a, b", "a b"])
+def test_purge_request_finds_the_response_that_has_the_same_tag_header(name: str, value: str) -> None:
+    with caching(counting_script(MINUTE, f"{name}: {value}".encode())) as (proxy, _):
+        assert body(ask(proxy)) == body(ask(proxy)) == b"1"
+        for tag in parse_purge_request("/", [(name, value)]).tags:
+            purge(proxy, tag=tag)
+        assert body(ask(proxy)) == b"2"
 
 
 def test_only_a_trusted_proxy_receives_tags() -> None:

@@ -177,16 +177,21 @@ class WorkerCache:
         return True
 
     def _is_purged(self, entry: CacheEntry) -> bool:
-        """Whether a purge covers the URL that the client requested, or the one that the backend got."""
+        """
+        Whether a purge covers the host and path as the client sent them or as the backend got them.
+
+        The two can be mixed, because a backend also learns the public host from X-Forwarded-Host.
+        """
         if entry.purge_seq == self.purges.sequence:
             return False
         route, _, _, host, target, forwarded, _, _ = entry.slot.key
-        for url_host, url_target in ((host, target), forwarded) if forwarded else ((host, target),):
-            path = normalise_path(url_target.partition(b"?")[0].decode("latin-1"))
-            if self.purges.is_purged(
-                entry.purge_seq, entry.tags, normalise_host(url_host or host), path, route
-            ):
-                return True
+        sent_host, sent_target = forwarded or (host, target)
+        hosts = {normalise_host(host), normalise_host(sent_host or host)}
+        for each in {target, sent_target}:
+            path = normalise_path(each.partition(b"?")[0].decode("latin-1"))
+            for name in hosts:
+                if self.purges.is_purged(entry.purge_seq, entry.tags, name, path, route):
+                    return True
         return False
 
 
