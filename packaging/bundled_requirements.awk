@@ -5,6 +5,6 @@
   include = !/^(editables|hatchling|packaging|pathspec|pluggy|tomlkit|trove-classifiers)==/
 }
 /^[a-z]/ && NR != FNR {
-  include = /^(argon2-cffi|argon2-cffi-bindings|bcrypt|brotli|pyjwt|zstandard|async-timeout|kazoo|redis)==/
+  include = /^(argon2-cffi|argon2-cffi-bindings|bcrypt|pyjwt|zstandard|async-timeout|kazoo|redis)==/
 }
 include

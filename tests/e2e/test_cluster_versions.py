@@ -15,7 +15,7 @@ from lb.registry import FEATURE_LEVEL
 
 SAYS = "\nFEATURE_LEVEL = {}\n"  # The source line that declares the feature level.
 BRINGS = f"""
-for _kind in (TakeLock, ReleaseLock, EndLocks):
+for _kind in (AcquireLock, ReleaseLock, EndLocks):
     _kind.needs_level = {NEXT}
 """
 

@@ -191,11 +191,10 @@ def test_editing_a_file_retires_its_precompressed_copy_until_that_is_rebuilt(fol
         until(lambda: get() == zipped, "the rebuilt copy")
 
 
-@pytest.mark.parametrize(("size", "reason"), [(1, "the brotli package"), (65 * 1024**2, "than 64 MiB")])
 def test_precompressed_file_that_cannot_be_compared_is_ignored(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, size: int, reason: str
+    folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(precompressed, "_brotli", lambda: None)
+    size = precompressed.COMPARED_BYTES_MAX + 1
     with (folder / "a").open("wb") as file:
         file.truncate(size)
     (folder / "a.br").write_bytes(brotli.compress(b"old"))
@@ -204,7 +203,7 @@ def test_precompressed_file_that_cannot_be_compared_is_ignored(
         for coding in ("br", "gzip"):
             status, fields, _ = ask(proxy, "/s/a", "HEAD", Accept_Encoding=coding)
             assert (status, fields.get("content-encoding")) == (200, None)
-    assert caplog.text.count(reason) == 1
+    assert caplog.text.count("over 64 MiB") == 1
 
 
 def test_download_of_a_huge_undated_file_resumes_only_in_the_same_version(folder: Path) -> None:

@@ -33,7 +33,7 @@ from lb.http.message import build_response_head
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_bundler_output, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
-from lb.proxy.static.precompressed import decompresses_to_original, describe_unverified
+from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
@@ -384,8 +384,11 @@ class FileCache:
             if same is None and not self._reported_unverified:
                 self._reported_unverified = True
                 log.warning(
-                    "files: %r in %s is ignored, because it cannot be compared with its original: %s",
-                    *(name + suffix, self.settings.folder, describe_unverified(first.size)),
+                    (
+                        "files: %r in %s is ignored, because originals over %d MiB are "
+                        "not compared with their copies"
+                    ),
+                    *(name + suffix, self.settings.folder, COMPARED_BYTES_MAX >> 20),
                 )
         if len(variants) > 1:
             for variant in variants.values():

@@ -11,8 +11,7 @@ import gzip
 import importlib
 import zlib
 from collections.abc import Iterator
-from functools import cache
-from typing import Any, Final
+from typing import Final
 
 from lb.proxy.static.io_threads import OpenFile
 
@@ -24,8 +23,7 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
     """
     Return whether `copy` decompresses to `original`, or None if that cannot be determined.
 
-    The result is None if the original is too large, or if the copy needs the `brotli` package and
-    that is not installed. Decompression stops at the first difference.
+    The result is None if the original is too large. Decompression stops at the first difference.
 
     Args:
         coding: The content coding of the copy, "gzip" or "br".
@@ -33,7 +31,7 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
         original: The uncompressed file.
         size: The size of the original, in bytes.
     """
-    if size > COMPARED_BYTES_MAX or (coding == "br" and _brotli() is None):
+    if size > COMPARED_BYTES_MAX:
         return None
     at = 0
     try:
@@ -46,13 +44,6 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
     return at == size
 
 
-def describe_unverified(size: int) -> str:
-    """Explain why `decompresses_to_original` returned None for an original of `size` bytes."""
-    if size > COMPARED_BYTES_MAX:
-        return f"the original is larger than {COMPARED_BYTES_MAX // 1024**2} MiB"
-    return "that requires version 1.2 or later of the brotli package; install it in Accord's environment"
-
-
 def _gzip_pieces(copy: OpenFile) -> Iterator[bytes]:
     with open(copy.fd, "rb", closefd=False) as raw, gzip.GzipFile(fileobj=raw) as file:
         while piece := file.read(_PIECE_BYTES):
@@ -60,7 +51,7 @@ def _gzip_pieces(copy: OpenFile) -> Iterator[bytes]:
 
 
 def _brotli_pieces(copy: OpenFile) -> Iterator[bytes]:
-    brotli = _brotli()
+    brotli = importlib.import_module("brotli")  # Most workers never need it.
     decoder, at, piece = brotli.Decompressor(), 0, b""
     while not decoder.is_finished():
         data = b""
@@ -74,13 +65,3 @@ def _brotli_pieces(copy: OpenFile) -> Iterator[bytes]:
         except brotli.error as error:
             raise ValueError(str(error)) from None
         yield piece
-
-
-@cache
-def _brotli() -> Any:
-    """Return the `brotli` module, or None unless it can limit its output, as 1.2 and later can."""
-    try:
-        module = importlib.import_module("brotli")
-    except ImportError:
-        return None
-    return module if hasattr(module.Decompressor, "can_accept_more_data") else None
