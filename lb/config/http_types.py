@@ -48,7 +48,7 @@ _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik
 _RULE_PREFIXES = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
-_HOST_AND_PORT = re.compile(r"(?:\[([^\]%]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
+_HOST_AND_PORT = re.compile(r"(?:\[([^\]%:]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
 _PLACEHOLDER = re.compile(r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b")
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
 _LOOSE_RATE = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")

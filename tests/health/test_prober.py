@@ -138,7 +138,7 @@ async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> Non
             state = effective_state = Health.CHECKING
 
             @property
-            def decided(self) -> bool:
+            def is_status_known(self) -> bool:
                 scene.prober.update([first, second])
                 return False
 

@@ -46,7 +46,7 @@ def whole(number: int = 1) -> ConfigSnapshot:
             "config": plans,
             "upstream/app/0": upstream_part("app", 0, "10.0.0.1:80", "10.0.0.2:80"),
             "upstream/api/0": upstream_part("api", 0, "10.0.0.3:80"),
-            "health": STATUSES,
+            "verdicts": STATUSES,
             "control/health": b"{}",
         },
     )

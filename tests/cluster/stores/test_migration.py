@@ -33,7 +33,7 @@ def test_cluster_migrates_to_a_store_and_back(tmp_path: Path, caplog: pytest.Log
         for weight, place in ((5, server.url), (6, f"{server.url}/two"), (7, "members")):
             last = write(desks[0], weight)
             assert last.status == 200
-            assert last.data["revision"] > revision
+            assert last.plain["revision"] > revision
             moved = desks[1].ask("POST", "/v1/store/migrate", {"to": place})
             assert moved.status == 200
             until(lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more")
@@ -44,7 +44,7 @@ def test_cluster_migrates_to_a_store_and_back(tmp_path: Path, caplog: pytest.Log
                 shown = desk.get(f"{APP}?consistent=true")
                 assert shown.plain["backends"][0]["weight"] == weight
                 revision = int(shown.headers["X-Revision"])
-                assert revision > last.data["revision"] + 1_000_000
+                assert revision > last.plain["revision"] + 1_000_000
             assert {each["name"] for each in members(desks[0])} == {"a", "b"}
     # The term is not always 1 if members take turns.
     assert "is the cluster leader (term " in caplog.text
@@ -117,7 +117,7 @@ def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) 
         a, b = group["a"], group["b"]
         undone = {"to": ""}
         until(lambda: all(each["role"] == "voter" for each in members(a)), "all have their votes")
-        before = write(a, 3).data["revision"]
+        before = write(a, 3).plain["revision"]
         assert b.ask("POST", "/v1/store/migrate", undone).plain["revision"] == before
         for weight in (4, 5):  # Migrate to the same store twice.
             assert a.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
