@@ -402,6 +402,7 @@ def prose_lines(source: Source) -> frozenset[int]:
     return frozenset(found)
 
 
+@pytest.mark.slow
 def test_files_are_within_the_line_limit() -> None:
     long = {
         source.path: f"{source.path}: {lines} lines"
@@ -412,6 +413,7 @@ def test_files_are_within_the_line_limit() -> None:
     agree(long, LONG_FILES)
 
 
+@pytest.mark.slow
 def test_functions_are_within_the_line_limit() -> None:
     long = {}
     for source in everything():
@@ -441,6 +443,7 @@ def without_api_types() -> tuple[Source, ...]:
     return tuple(each for each in sources("lb") if not each.path.startswith("lb/admin/api_types/"))
 
 
+@pytest.mark.slow
 def test_state_is_not_kept_in_booleans() -> None:
     many = {}
     for source in without_api_types():
@@ -547,6 +550,7 @@ def test_imports_are_absolute() -> None:
     assert not wrong
 
 
+@pytest.mark.slow
 def test_no_error_is_swallowed() -> None:
     broad = {}
     for source in sources("lb"):
@@ -581,6 +585,7 @@ def polls(function: ast.AST) -> set[int]:
     return lines
 
 
+@pytest.mark.slow
 def test_tests_wait_for_conditions_instead_of_sleeping() -> None:
     """A sleep is a guess. Only a loop that polls until a deadline may pause."""
     wrong = []
@@ -597,6 +602,7 @@ def test_tests_wait_for_conditions_instead_of_sleeping() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.slow
 def test_no_unfinished_work_markers_remain() -> None:
     names = [source.path for source in everything()]
     names += [path.relative_to(ROOT).as_posix() for path in documents()]

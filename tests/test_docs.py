@@ -52,6 +52,7 @@ def test_documented_make_targets_exist(page: Path) -> None:
     assert set(TARGET.findall(page.read_text())) <= known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> None:
     for kind, text in FENCED.findall(page.read_text()):

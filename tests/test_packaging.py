@@ -94,6 +94,7 @@ def test_packages_include_the_optional_libraries() -> None:
     assert not {"hatchling", "pytest"} & bundled
 
 
+@pytest.mark.slow
 def test_man_page_lists_every_command_and_is_valid_troff() -> None:
     words = [sys.executable, str(PACKAGING / "man_page.py")]
     page = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout

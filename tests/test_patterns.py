@@ -204,6 +204,7 @@ SOURCES: Final = sorted(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
 def test_patterns_take_linear_time(source: str) -> None:
     slow = {
@@ -214,6 +215,7 @@ def test_patterns_take_linear_time(source: str) -> None:
     assert not slow, f"superlinear on (prefix, repeated, ending): {slow}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "method"),
     [

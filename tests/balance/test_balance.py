@@ -98,6 +98,7 @@ def test_shares_stay_near_weights_under_load(policy: str, at_once: int, weights:
 candidates = st.lists(st.tuples(st.integers(0, 12), st.booleans(), st.integers(0, 3)), min_size=0, max_size=8)
 
 
+@pytest.mark.slow
 @every_policy
 @settings(max_examples=40)
 @given(some=candidates, picks=st.lists(st.integers(0, 255), max_size=20), seed=st.integers(0, 99))
@@ -161,6 +162,7 @@ def test_traffic_of_an_unavailable_backend_is_shared_by_weight(policy: str) -> N
         assert served["b"] / 8000 == pytest.approx(0.75, abs=0.03)
 
 
+@pytest.mark.slow
 @every_policy
 @pytest.mark.parametrize("weights", [(1,), (1, 2, 3), tuple(range(1, 998))])
 def test_pick_cost_does_not_grow_with_the_pool(policy: str, weights: tuple[int, ...]) -> None:
@@ -200,6 +202,7 @@ def test_exhausted_pick_cost_is_bounded_by_the_tried_backends(policy: str) -> No
 # --- Swaps ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @every_policy
 def test_swap_accepts_any_backend_set(policy: str) -> None:
     rng = random.Random(6)

@@ -53,6 +53,7 @@ def test_completions_come_from_the_running_instance(
     assert [each for each in said if each not in ("plain", "_", "")] == offered
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash here")
 @pytest.mark.parametrize(
     ("line", "reply"),

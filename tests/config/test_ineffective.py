@@ -107,6 +107,7 @@ def test_setting_without_effect_is_rejected(folder: ConfigDir, settings: str, me
     assert problem.line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "message"),
     [

@@ -193,6 +193,7 @@ def test_each_use_of_the_plugin_has_its_own_counters() -> None:
     assert not passes(first)
 
 
+@pytest.mark.slow
 def test_network_cache_is_bounded() -> None:
     plugin = made(key="client_ip")
     module = __import__("sys").modules[type(plugin).__module__]

@@ -6,6 +6,8 @@ import random
 import statistics
 from collections import Counter
 
+import pytest
+
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, HardState, Role
 from lb.raft.node import Config, Node
@@ -59,6 +61,7 @@ def terms_until_leader(seed: int) -> int:
     raise AssertionError(f"seed {seed}: no leader in 50 election timeouts")
 
 
+@pytest.mark.slow
 def test_split_votes_resolve() -> None:
     """Ticks are deliberately coarse (ten per election timeout), and pre-vote is off."""
     rounds = [terms_until_leader(seed) for seed in range(1, SEEDS + 1)]

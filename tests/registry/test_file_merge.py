@@ -483,6 +483,7 @@ FILES = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(FILES, st.lists(st.tuples(st.integers(0, 2), st.integers(1, 2), st.booleans()), max_size=12))
 def test_fleet_converges_on_the_newest_file(files: list[str], steps: list[tuple[int, int, bool]]) -> None:

@@ -188,6 +188,7 @@ def test_power_cut_before_every_system_call() -> None:
     sweep()
 
 
+@pytest.mark.slow
 def test_power_cut_during_recovery_loses_nothing() -> None:
     cuts = 0
     for call in range(0, CALLS, 2):
