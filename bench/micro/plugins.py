@@ -42,7 +42,7 @@ HEAD: Final = (
 ANSWER: Final = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\n"
 
 
-class Asks(Plugin[None]):
+class RequestHook(Plugin[None]):
     """A plugin with an empty request hook."""
 
     name = "asks"
@@ -51,7 +51,7 @@ class Asks(Plugin[None]):
         """Do nothing."""
 
 
-class Shows(Plugin[None]):
+class ResponseHook(Plugin[None]):
     """A plugin with an empty response hook."""
 
     name = "shows"
@@ -60,17 +60,17 @@ class Shows(Plugin[None]):
         """Do nothing."""
 
 
-class Doll:
+class NullStub:
     """A stub for the client, the backend connection and the pool that ignores every call."""
 
-    clogged = owned = False
+    write_paused = is_keyed = sni_from_host = False
     listener = Listener("web", ())
-    logins = None
+    pinned = None
     send_proxy = ""
     idle_count = busy_count = 0
-    wary_until = 0.0
+    avoid_race_until = 0.0
 
-    def take(self, now: float) -> Doll:
+    def acquire(self, now: float) -> NullStub:
         """Return this stub as the pooled connection."""
         return self
 
@@ -78,7 +78,7 @@ class Doll:
         """Ignore the call."""
         return 0
 
-    begin = put = send_head = send_end = finished = configure = close = _nothing
+    send_request = release = send_head = send_end = on_request_done = configure = close = _nothing
 
 
 def exchanges(*plugins: type[Plugin[Any]]) -> Any:
@@ -90,9 +90,9 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     worker = WorkerState(loop, meters, random.Random(1), 0)
     upstream = LiveUpstream("app", loop, worker.deadlines, meters, random.Random(1))
     upstream.install(Upstream("app"), (Endpoint("a", "127.0.0.1:1"),), {}, {})
-    doll: Any = Doll()
+    stub: Any = NullStub()
     for live in upstream._endpoints.values():
-        live.pool = doll
+        live.pool = stub
     lives = [
         LoadedPlugin(each(None, FakeContext()), "bench", "", meters, lambda *_: None, fail_open=False)
         for each in plugins
@@ -104,7 +104,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
 
     def carry() -> None:
         now = monotonic()
-        exchange = Exchange(worker, route, upstream, doll, client, head, now)
+        exchange = Exchange(worker, route, upstream, stub, client, head, now)
         if route.chain is None:
             exchange.start(b"")
         else:
@@ -130,10 +130,10 @@ def main() -> int:
     seconds = parser.parse_args().seconds
     plain = exchanges()
     ways = {
-        "one on_request": exchanges(Asks),
-        "two on_request": exchanges(Asks, Asks),
-        "on_request and on_response": exchanges(Asks, Shows),
-        "two of each": exchanges(Asks, Asks, Shows, Shows),
+        "one on_request": exchanges(RequestHook),
+        "two on_request": exchanges(RequestHook, RequestHook),
+        "on_request and on_response": exchanges(RequestHook, ResponseHook),
+        "two of each": exchanges(RequestHook, RequestHook, ResponseHook, ResponseHook),
     }
     bare = []
     more: dict[str, list[float]] = {name: [] for name in ways}

@@ -373,7 +373,10 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
     one = daemon(plain, environ=of(package)).start()
     workers = one.workers()
     change(
-        package, "control/supervisor_client.py", old='self._post.send("up", in_doubt=in_doubt)', new="return"
+        package,
+        "control/supervisor_client.py",
+        old='self._channel.send("up", in_doubt=in_doubt)',
+        new="return",
     )
     with under_load(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
