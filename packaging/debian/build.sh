@@ -77,7 +77,7 @@ Version: $version
 Architecture: $arch
 Maintainer: The Accord authors
 Installed-Size: $(du -sk "$root" | cut -f1)
-Depends: $target_python
+Depends: $target_python, libstdc++6
 Recommends: logrotate
 Conflicts: live-build
 Section: net
