@@ -159,13 +159,14 @@ class UpstreamTls:
 class ListenerLimits:
     """Limits on connections, request heads (in bytes and header count), and upload rate."""
 
-    connections: int = 10_000  # per instance, divided among the workers
+    connections: int = 10_000  # Maximum connections per instance, divided among the workers.
     header_size: int = 32 * 1024
     headers: int = 100
     request_line: int = 8 * 1024
-    connections_per_client: int = 0  # per address, also divided among the workers; 0 means no limit
+    # Maximum connections per address, divided among the workers; 0 means no limit.
+    connections_per_client: int = 0
     body_rate: int = 0  # minimum bytes per second for a request body; 0 means no minimum
-    concurrent_streams: int = 128  # per HTTP/2 connection
+    concurrent_streams: int = 128  # Maximum streams per HTTP/2 connection.
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +180,8 @@ class ListenerTimeouts:
 
     header: float = 10.0
     stall: float = 30.0
-    idle: float = 75.0  # over a minute, because many clients poll once a minute
+    # The idle timeout in seconds exceeds a minute, because many clients poll once a minute.
+    idle: float = 75.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -439,11 +441,11 @@ class Upstream:
     tls: UpstreamTls = field(default_factory=UpstreamTls)
     outlier: Outlier = field(default_factory=Outlier)
     slow_start: float = 0.0  # seconds to ramp up to full weight
-    proxy_protocol: str = "off"  # or `v1`, `v2`: the PROXY header to send to backends
+    proxy_protocol: str = "off"  # The PROXY header to send to backends: `off`, `v1` or `v2`.
     via: bool = True  # whether to add this proxy to Via
     underscores_in_headers: bool = False  # whether to forward headers with `_` in their names
-    protocol: str = "http/1.1"  # or `h2`
-    buffer: Buffer | None = None  # for slow clients
+    protocol: str = "http/1.1"  # The backend protocol: `http/1.1` or `h2`.
+    buffer: Buffer | None = None  # The buffering settings for slow clients.
 
 
 @dataclass(frozen=True, slots=True)

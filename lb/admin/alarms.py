@@ -30,10 +30,10 @@ REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other
 FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
 SLOW_S: Final = 0.5
-# The client-errors alarm needs this many 4xx responses since the second newest history point,
+# The client-errors alarm needs this many 4xx responses since the second newest history point.
 ERRORS_MIN: Final = 10
-ERRORS_FRACTION: Final = 0.1  # which must be at least this fraction of all responses,
-ERRORS_FACTOR: Final = 3  # and at least this multiple of the usual fraction.
+ERRORS_FRACTION: Final = 0.1  # The 4xx responses must be at least this fraction of all responses.
+ERRORS_FACTOR: Final = 3  # Their fraction must also be at least this multiple of the usual one.
 
 
 class Alarm(NamedTuple):

@@ -17,8 +17,8 @@ MEDIAN_FACTOR: Final = 3  # Multiple of the median. Latency is bucketed, so a fa
 SLOWER_S: Final = 0.01  # Smaller latency differences are ignored.
 FAILED_MIN: Final = 5
 FAILED_FRACTION: Final = 0.01
-TRAFFIC_FACTOR: Final = 2  # Traffic must be off its expected share by this factor,
-SIGMAS: Final = 4  # and by this many standard deviations.
+TRAFFIC_FACTOR: Final = 2  # Traffic must differ from its expected share by this factor.
+SIGMAS: Final = 4  # Traffic must also differ by this many standard deviations.
 
 PER_S, FAILING, P50 = "requests_per_s", "failures_per_s", "p50_ms"  # `/v1/overview` field names.
 

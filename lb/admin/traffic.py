@@ -17,7 +17,7 @@ from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 POINT_INTERVAL_S: Final = 10.0
-POINTS_MAX: Final = 360  # An hour.
+POINTS_MAX: Final = 360  # This many history points cover one hour.
 POINTS_MIN: Final = 2  # With fewer points, add a partial one so that charts are not empty at startup.
 PARTIAL_MIN_S: Final = 0.5
 COLUMNS: Final = (

@@ -32,7 +32,7 @@ _STATUSES: Final = {
     503: Fault.BACKEND,
     504: Fault.BACKEND,
 }
-LOWEST_STATUS: Final = min(_STATUSES)  # lower statuses are WELL, so callers can skip `classify_outcome`
+LOWEST_STATUS: Final = min(_STATUSES)  # Lower statuses are SUCCESS, so callers can skip `classify_outcome`.
 _FAILURES: Final = {
     Failure.STALE: Fault.NEUTRAL,  # The request raced with the close of an idle connection.
     Failure.LIMITED: Fault.NEUTRAL,

@@ -48,7 +48,7 @@ class HealthState:
         self.was_healthy = state is Health.HEALTHY  # It has been healthy since it entered service.
         self.streak = 0  # consecutive checks that contradict the status
         self.last_ok: bool | None = None
-        self.reason = ""  # from the last check
+        self.reason = ""  # The reason that the last check gave.
         self.checked_at: float | None = None
         self.changed_at: float | None = None
         self.down_s = 0.0  # total downtime, excluding the time since `changed_at`

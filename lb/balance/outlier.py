@@ -25,8 +25,9 @@ from lb.model import Outlier
 if TYPE_CHECKING:
     import random
 
-EJECT_MAX_S: Final = 300.0  # before jitter
-JITTER: Final = 0.25  # so that endpoints ejected together do not return together
+EJECT_MAX_S: Final = 300.0  # Maximum ejection time in seconds, before jitter.
+# This fraction of jitter keeps endpoints that were ejected together from returning together.
+JITTER: Final = 0.25
 EJECTION_RESET_S: Final = 300.0  # time back in service after which the ejection count resets
 TRIAL_DELAY_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
 UNSAFE_AFTER_S: Final = 5.0  # how long a trial waits for a request that can be retried

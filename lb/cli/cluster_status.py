@@ -7,8 +7,8 @@ from typing import Any
 
 from lb.cli.output import format_age
 
-LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries,
-NO_CONTACT_WARN_MS = 2000  # or has not responded for longer than this.
+LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries.
+NO_CONTACT_WARN_MS = 2000  # A member is reported if it is silent for more milliseconds than this.
 
 
 def describe_cluster(status: dict[str, Any]) -> Iterator[str]:

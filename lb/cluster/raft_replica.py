@@ -64,7 +64,7 @@ from lb.storage.storage_thread import StorageThread, SyncResult
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.02  # Seconds.
+TICK_S = 0.02  # Seconds per Raft tick.
 ELECTION_TICKS = 50  # The randomized election timeout is one to two seconds.
 HEARTBEAT_TICKS = 5
 ELECTION_TIMEOUT_S = TICK_S * ELECTION_TICKS

@@ -21,7 +21,8 @@ from lb.http.routing import NON_AUTH_PLUGINS
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
-MATCH_KEYS: Final = ("listener", "host", "path", "method", "header", "cookie", "query")  # of a route
+# The keys that select which requests a route matches.
+MATCH_KEYS: Final = ("listener", "host", "path", "method", "header", "cookie", "query")
 
 SERVED_VARIABLE_ERROR = (
     "this value is sent to clients, so a rollout must not use an environment variable in it",

@@ -44,7 +44,7 @@ from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, dry_run_plugin, load
 from lb.renames import PLUGIN_SETTINGS, rename_message
 from lb.support.safe_open import read_public_file, read_regular_file
 
-FILES_MAX: Final = 1000  # in all directories together
+FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
 PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see
 ENTRY_POINT_GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent

@@ -39,7 +39,7 @@ from lb.config.value_types import quote_value, redact_password
 from lb.renames import CONFIG_KEYS
 from lb.support.safe_open import describe_read_error, read_regular_file
 
-BYTES_MAX = 1024 * 1024  # for all files together
+BYTES_MAX = 1024 * 1024  # Maximum bytes in all config files together.
 FILES_MAX = 1000
 NAMED_TABLES = ("listener", "route", "upstream")  # Several files may add entries to these.
 SortKey = tuple[int, int, int]  # File, line, column.
@@ -61,8 +61,10 @@ class SourceFile:
     text: str
     tree: dict[str, Any] = field(default_factory=dict)
     lines: list[str] = field(default_factory=list)  # computed on first use
-    masked_lines: list[str] = field(default_factory=list)  # likewise, with values masked
-    _positions: Positions | None = None  # likewise; scanning is the slowest step
+    # The lines with values masked, computed on first use.
+    masked_lines: list[str] = field(default_factory=list)
+    # Positions are computed on first use, because scanning is the slowest step.
+    _positions: Positions | None = None
 
     @property
     def positions(self) -> Positions:

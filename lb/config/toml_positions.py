@@ -87,7 +87,7 @@ class _Scanner:
         self._text = text
         self._offset = 0
         self._line_starts = line_starts(text)
-        self._lengths: dict[Path, int] = {}  # of arrays of tables; each [[header]] adds one
+        self._lengths: dict[Path, int] = {}  # The length of each array of tables; each [[header]] adds one.
         self._headers: set[Path] = set()
 
     def scan_document(self) -> None:

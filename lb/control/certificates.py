@@ -46,8 +46,9 @@ PART: Final = "control/certificates"
 CONTROLLER_ONLY: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
 POLL_S: Final = 1.0  # Polling interval, in seconds.
 GRACE_S: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
-EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warn this many seconds before a certificate expires,
-EXPIRY_WARN_FRACTION: Final = 1 / 6  # but only once less than this fraction of its lifetime remains.
+EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warnings start at most this many seconds before a certificate expires.
+# Warnings also wait until less than this fraction of the certificate's lifetime remains.
+EXPIRY_WARN_FRACTION: Final = 1 / 6
 WARN_INTERVAL_S: Final = 86_400.0  # Interval between those warnings.
 RETRY_S: Final = 60.0  # Delay before unusable files are read again.
 

@@ -58,7 +58,7 @@ class GuardTable:
         self._routes = [_with_canonical_path(route) for route in config.routes]
         self._router = Router(self._routes, listeners, ())
         self._plugins = {each.name: (*config.plugins, *each.plugins) for each in listeners}
-        self._mounts: dict[str, list[_DirectoryUrl]] = {}  # by listener
+        self._mounts: dict[str, list[_DirectoryUrl]] = {}  # The mounts, keyed by listener.
 
     def plugins_of(self, listener: str, route: Route) -> tuple[PluginUse, ...]:
         """Return all plugins that run for a route on a listener, in order."""
@@ -108,7 +108,7 @@ class FileGuards:
         self._listener = listener
         self._route = route
         roots = self._roots = _root_paths(files)
-        self._mounts = [  # those that may serve the same files
+        self._mounts = [  # Keep the mounts that may serve the same files.
             (each, prefix, root)
             for each, prefix, root in mounts
             if files.links or any(own.startswith(root) or root.startswith(own) for own in roots)

@@ -37,7 +37,7 @@ REQUEST_FIELDS: Final = (
 
 class RequestFields:
     """
-    The parsed header section of a request.
+    The parsed header section of a request. It excludes the request line.
 
     `length` is the Content-Length, or -1. `forwarded` holds the lines to forward, each preceded by
     CRLF, without Host, Content-Length, Via and hop-by-hop headers. `identity` holds the identity

@@ -30,7 +30,8 @@ _WELL_KNOWN: Final = ".well-known"  # The only dot-prefixed name that is served 
 _SENSITIVE: Final = re.compile(
     r"\.(?:env|git|ht|hg|svn|bzr|ssh|aws|azure|kube|docker|gnupg|config|netrc|npmrc|pypirc|pgpass|.*history)"
 )
-_BUNDLED: Final = re.compile(r"(?<!rc)\.(?:m?js|css|wasm)\Z")  # but not .eslintrc.js and the like
+# The pattern excludes names such as .eslintrc.js.
+_BUNDLED: Final = re.compile(r"(?<!rc)\.(?:m?js|css|wasm)\Z")
 _HTML_TYPES: Final = (b"text/html", b"application/xhtml+xml")
 # A browser lists one of these first in Accept when it loads a part of a page.
 _SUBRESOURCE_TYPES: Final = (b"image/", b"audio/", b"video/", b"font/", b"text/css")

@@ -17,7 +17,7 @@ from lb.http2 import huffman
 
 Field = tuple[bytes, bytes]
 
-TABLE_BYTES_MAX: Final = 4096  # per dynamic table
+TABLE_BYTES_MAX: Final = 4096  # Maximum bytes per dynamic table.
 FIELD_BYTES: Final = 32  # overhead per entry (RFC 7541 4.1)
 REPEATED_BYTES_MAX: Final = 4096  # the largest block that is cached in case it repeats
 # Limits the CPU time for one block. A field, a table size update and 4 decoded bytes each count 1.
@@ -95,13 +95,13 @@ class _PartialBlock:
 
     def __init__(self) -> None:
         self.fields: list[Field] | None = []  # None once the block is over a limit
-        self.size = 0  # of `fields`, as RFC 9113 6.5.2 counts it
+        self.size = 0  # The size of `fields` in bytes, as RFC 9113 6.5.2 counts it.
         self.work = 0  # see WORK_MAX
         self.entries = 0  # fields and table size updates, including dropped ones
         self.has_field = False  # A field has been read, so no table size update may follow.
         self.expects = _FIELD
         self.indexed = False  # The current field is added to the table.
-        self.name: bytes | None = b""  # of the current field; None if it was skipped
+        self.name: bytes | None = b""  # The current field's name, or None if it was skipped.
         self.rest = b""  # an incomplete integer or string
         self.skip = 0  # bytes of a skipped string that are still to come
 

@@ -18,8 +18,10 @@ from typing import Final
 
 BUDGET_BYTES_MAX: Final = 128 * 1024 * 1024
 STALLED_BYTES_MAX: Final = 32 * 1024 * 1024
-UNCOUNTED_BYTES_MAX: Final = 8 * 1024  # per connection, so that ordinary requests skip the budget
-SHARE_BYTES_MAX: Final = 1024 * 1024  # of responses that wait for one client in a tight budget
+# Each connection may hold this many bytes uncounted, so that ordinary requests skip the budget.
+UNCOUNTED_BYTES_MAX: Final = 8 * 1024
+# Maximum response bytes that wait for one client while the budget is tight.
+SHARE_BYTES_MAX: Final = 1024 * 1024
 SHARE_BYTES_MIN: Final = 16 * 1024
 PROGRESS_BYTES_MIN: Final = 4096  # A client that reads less within a stall timeout is stalled.
 CREDIT_S: Final = 5.0  # Credit is about what a connection transfers in this time.
@@ -27,7 +29,7 @@ CREDIT_S: Final = 5.0  # Credit is about what a connection transfers in this tim
 # has at least this much credit for `READER_S` after any progress.
 READER_BYTES: Final = 384 * 1024
 READER_S: Final = 10.0
-NEWCOMER_S: Final = 0.1  # is added to each stall time, so that size decides among newcomers
+NEWCOMER_S: Final = 0.1  # Seconds added to each stall time, so that size decides among newcomers.
 
 
 class MemoryAccount(ABC):
@@ -37,7 +39,7 @@ class MemoryAccount(ABC):
 
     def __init__(self, now: float) -> None:
         self.held = 0  # bytes, as last reported to the budget
-        self.charge = 0  # of these, the bytes without credit at the last review
+        self.charge = 0  # The bytes of `held` that had no credit at the last review.
         self._credit = 0.0
         self._moved = 0
         self._moved_at = self._reads_until = self._reviewed_at = now
@@ -90,7 +92,7 @@ class MemoryBudget:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = 0
-        self._accounts: dict[MemoryAccount, None] = {}  # those that hold anything, oldest first
+        self._accounts: dict[MemoryAccount, None] = {}  # The accounts that hold any memory, oldest first.
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
 
     @property

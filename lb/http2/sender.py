@@ -13,13 +13,14 @@ from lb.http2.hpack import Encoder, Field
 from lb.http2.stream import Stream
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-FRAME_BYTES_MAX: Final = 16 * 1024  # in both directions; the minimum SETTINGS_MAX_FRAME_SIZE
+# Maximum frame payload in bytes, in both directions. It is the minimum SETTINGS_MAX_FRAME_SIZE.
+FRAME_BYTES_MAX: Final = 16 * 1024
 WINDOW_MAX: Final = 2**31 - 1
 BACKEND_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
 DEFAULT_WINDOW_SIZE: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
 CLOSED_STREAMS_MAX: Final = 1024  # closed streams that are remembered
 AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
-OBJECT_BYTES: Final = 64  # of memory that each piece in a queue takes in addition to its content
+OBJECT_BYTES: Final = 64  # Bytes of memory that each queued piece takes in addition to its content.
 READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
 
 (DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION) = (

@@ -20,10 +20,11 @@ HEAD_FIELDS_MAX: Final = 256
 # error that contains a dump of the request, and other clients' calls share the connection.
 CLIENT_BLOCK_MAX: Final = 256 * 1024
 BACKEND_BLOCK_MAX: Final = 16 * 1024 * 1024
-CLIENT_ENTRIES_MAX: Final = 16 * HEAD_FIELDS_MAX  # in one block; limits the time to decode it
+# Maximum entries in one header block, which limits the time to decode it.
+CLIENT_ENTRIES_MAX: Final = 16 * HEAD_FIELDS_MAX
 # Token buckets of one client connection: the burst, and the refill per second.
-RESET_RATE_LIMIT: Final = (500, 1000)  # for streams that are cancelled early
-CONTROL_RATE_LIMIT: Final = (500, 50)  # for PING, SETTINGS and oversized headers
+RESET_RATE_LIMIT: Final = (500, 1000)  # This bucket limits streams that are cancelled early.
+CONTROL_RATE_LIMIT: Final = (500, 50)  # This bucket limits PING, SETTINGS and oversized headers.
 BACKEND_STREAMS_MAX: Final = 100  # concurrent streams, if the backend advertises no limit
 
 _BACKEND_LIMITS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX, WORK_MAX)

@@ -23,7 +23,7 @@ from lb.http1.parser import SPECIAL_REQUEST_HEADERS
 from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
-AUTHORITY_BYTES_MAX: Final = 512  # of an invalid :authority, in which a host is searched for
+AUTHORITY_BYTES_MAX: Final = 512  # Maximum bytes of an invalid :authority that are searched for a host.
 
 Fields = list[tuple[bytes, bytes]]
 

@@ -16,8 +16,8 @@ that the proxy generates itself. Methods are in the order in which a request rea
 are documented in the interfaces that `exchange_interface.py` lists.
 
 The client and backend connections handle the wire format. Components that inspect or buffer a
-response form a filter chain (`bodies/filters.py`). Backend events enter its first stage, and the
-last stage calls `send_head`, `send_data` and `send_end`.
+response form a filter chain (`bodies/filters.py`). Backend events enter its first filter, and the
+last filter calls `send_head`, `send_data` and `send_end`.
 """
 
 from __future__ import annotations
@@ -632,8 +632,9 @@ class Exchange(FilterExchange):
         self.body_out += size
 
     def pause_response(self) -> None:
-        if self.awaiting_response:  # The stages have no body yet; `send_head` pauses them.
-            if self._route.cache is None:  # Else other clients may be waiting for this response.
+        if self.awaiting_response:  # The filters have no body yet; `send_head` pauses them.
+            # On cached routes, do not pause, because other clients may be waiting for this response.
+            if self._route.cache is None:
                 self.pause_backend()
         elif not any(stage.pause() for stage in reversed(self.filters)):
             self.pause_backend()

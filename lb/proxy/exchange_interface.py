@@ -32,7 +32,7 @@ class ExchangeBase(Record, ABC):
     __slots__ = ("client_half_closed", "client_info", "head", "started", "upgrade", "worker")
     __deletable__ = ("head",)  # For mypyc.
 
-    head: RequestHead  # as received
+    head: RequestHead  # The request line and headers as they were received.
     client_info: ClientInfo
     worker: WorkerState  # holds the memory budget for the request body
     started: float

@@ -26,12 +26,12 @@ DRAIN_POLL_S: Final = 0.05
 IDLE_GRACE_S: Final = 1.0  # Time allowed for idle clients to leave, if no other worker takes over.
 FINAL_FLUSH_S: Final = 0.5  # Time allowed for the final 503 responses to be sent.
 BACKLOG_WAIT_S: Final = 1.0  # Time that clients over the connection limit wait before they get a 503.
-EVICT_AFTER_FRACTION: Final = 0.5  # Fraction of WAIT_S after which idle connections are evicted.
+EVICT_AFTER_FRACTION: Final = 0.5  # Fraction of BACKLOG_WAIT_S after which idle connections are evicted.
 ACCEPT_BATCH: Final = 32  # Connections per loop iteration, when accepting manually.
 REJECT_BATCH: Final = 64  # Limits the time that one tick spends rejecting clients.
 
 AcceptQueue = tuple[str, int]  # an accept queue: the address as written in the config, and a worker slot
-Servers = tuple[asyncio.Server, ...]  # for one queue; empty while accepting manually
+Servers = tuple[asyncio.Server, ...]  # The servers of one queue; there are none while accepting manually.
 
 
 class Listeners:
@@ -48,7 +48,7 @@ class Listeners:
         self._servers: dict[AcceptQueue, tuple[Servers, socket.socket]] = {}
         self._throttled_since: dict[AcceptQueue, float] = {}  # queues that are throttled, and since when
         self._manual_queues: set[AcceptQueue] = set()  # throttled queues that are being accepted manually
-        self._tasks: set[asyncio.Task[None]] = set()  # little more than ACCEPT_BATCH
+        self._tasks: set[asyncio.Task[None]] = set()  # This set holds little more than ACCEPT_BATCH tasks.
         self._pending: Counter[str] = Counter()  # accepted but not yet counted, per listener
         self._accept_scheduled = False
         meters, worker = server.worker.meters, server.worker.worker

@@ -94,7 +94,7 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
         seconds = meters.histogram("lb_request_duration_seconds", route=self.name, upstream=upstream)
         super().__init__(meters, codes, seconds)
         self.connect_seconds = meters.histogram("lb_backend_connect_seconds", upstream=upstream)
-        self.bytes_in = self.bytes_out = 0  # since the last tick
+        self.bytes_in = self.bytes_out = 0  # Bytes transferred since the last tick.
         self._byte_counters = (
             meters.counter("lb_request_bytes_total", **labels),
             meters.counter("lb_response_bytes_total", **labels),

@@ -52,7 +52,7 @@ class WorkerState:
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
-        self.error_pages: dict[tuple[str, int], str] = {}  # by listener and status
+        self.error_pages: dict[tuple[str, int], str] = {}  # The error pages, keyed by listener and status.
         self.buffer_budget = BUFFERED_BYTES_MAX  # remaining body budget in bytes; may be negative
         self.budget = MemoryBudget()  # limits the memory held for HTTP/2 clients
         self.date = b""

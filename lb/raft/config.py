@@ -18,11 +18,11 @@ class Config:
     check_quorum: bool = True
     forward: bool = True  # forward proposals and reads to the leader
     max_entry_bytes: int = 1 << 20
-    max_append_bytes: int = 1 << 20  # per AppendEntries; a larger entry is sent alone
+    max_append_bytes: int = 1 << 20  # Maximum bytes per AppendEntries; a larger entry is sent alone.
     inflight_max: int = 256  # unacknowledged AppendEntries per follower
     inflight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 16 << 20
-    apply_bytes_max: int = 1 << 20  # per batch of entries to apply
+    apply_bytes_max: int = 1 << 20  # Maximum bytes per batch of entries to apply.
     pinned_bytes_max: int = 32 << 20  # log retained for followers that are receiving a snapshot
     snapshot_chunk_bytes: int = 64 << 10
     snapshot_bytes_max: int = 64 << 20

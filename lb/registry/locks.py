@@ -23,7 +23,7 @@ from lb.registry.values import Actor, Lock, LockRequest
 from lb.support.fast_dataclass import dataclass, replace
 
 LOCKS_MAX = 20_000
-WAITING_MAX = 256  # Per lock.
+WAITING_MAX = 256  # Maximum waiters per lock.
 LOCK_WAIT_MAX_S = 3_600
 OWNER_LENGTH_MAX = 255
 

@@ -12,7 +12,7 @@ from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name
 from lb.registry.values import Purge
 from lb.support.fast_dataclass import dataclass, replace
 
-TAGS_MAX = 100  # Per command.
+TAGS_MAX = 100  # Maximum tags per command.
 TAG_LENGTH_MAX = 256
 PATH_LENGTH_MAX = 1_024
 _TAG = re.compile(r"[ -~]+")  # Printable ASCII, whose encoding in a header is unambiguous.

@@ -12,8 +12,8 @@ from lb.registry.values import ChangeStamp, Split
 from lb.support.fast_dataclass import dataclass, replace
 
 SPLITS_MAX = 4_096
-SHARES_MAX = 64  # Per route.
-ROUTES_MAX = 256  # Per command.
+SHARES_MAX = 64  # Maximum shares per route.
+ROUTES_MAX = 256  # Maximum routes per command.
 SUM_TOLERANCE = 1e-6  # Tolerance when checking that the shares sum to 1.
 
 Shares = tuple[tuple[str, float], ...]  # Pairs of an upstream and its fraction of the traffic.

@@ -34,7 +34,7 @@ class RecoveredState:
 
     identity: LogIdentity
     hard: HardState
-    conf: ConfState  # as of the snapshot; later entries may change it
+    conf: ConfState  # The membership as of the snapshot; later entries may change it.
     snapshot: SnapMeta  # index 0 if there is no snapshot
     data: bytes | None  # the snapshot's contents, or None if there is no snapshot
     base_index: int  # the index before the first entry; at most snapshot.index

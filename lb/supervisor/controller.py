@@ -27,7 +27,7 @@ from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
 
-HANDOVER_TIMEOUT_S = 10.0  # for the controller to release everything and transfer leadership
+HANDOVER_TIMEOUT_S = 10.0  # Seconds for the controller to release everything and transfer leadership.
 TASKS_MAX = 256  # concurrent bind requests; the controller sends one at a time
 
 

@@ -26,7 +26,7 @@ BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
 BIND_TIMEOUT_S = 2.0  # seconds to wait for an exiting predecessor to release the port
 BIND_RETRY_S = 0.1
-LISTENER_MODE = 0o666  # for Unix sockets; the directory's permissions control access
+LISTENER_MODE = 0o666  # The file mode of Unix sockets; the directory's permissions control access.
 CONTROLLER_MODE = 0o660
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -295,7 +295,7 @@ def _bind_error(address: str, error: OSError) -> StartError:
         case errno.EADDRINUSE if unix:
             reason = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
-        case errno.EADDRINUSE:  # by a listener, or as a connection's ephemeral port
+        case errno.EADDRINUSE:  # The port is used by a listener, or as a connection's ephemeral port.
             port = split_host_port(address)[1]
             reason = "another program is using that port"
             hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"

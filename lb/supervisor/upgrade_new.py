@@ -27,7 +27,7 @@ from lb.telemetry.metrics import MetricsWriter
 
 log = logging.getLogger(__name__)
 
-ROLLBACK_TIMEOUT_S = 2.0  # for our controller to release the data_dir while the old one waits
+ROLLBACK_TIMEOUT_S = 2.0  # Seconds for our controller to release the data_dir while the old one waits.
 # A terminal signals both supervisors, so a direct and a forwarded stop within this many seconds
 # count as one.
 DUPLICATE_STOP_S = 1.0

@@ -34,11 +34,12 @@ from lb.support.linux import set_subreaper
 
 log = logging.getLogger(__name__)
 
-PREFLIGHT_TIMEOUT_S = 60.0  # for the preflight check, even on a busy machine
-WORKERS_TIMEOUT_S = 30.0  # for the new workers to serve, while ours also load the machine
-READY_TIMEOUT_S = 10.0  # for the new controller to be ready, while ours is on standby
-ABORT_TIMEOUT_S = 5.0  # for a failed new supervisor to release the data_dir
-ABORT_DRAIN_MARGIN_S = 10.0  # extra time after `drain` for one that failed before that handover
+PREFLIGHT_TIMEOUT_S = 60.0  # Seconds allowed for the preflight check, even on a busy machine.
+WORKERS_TIMEOUT_S = 30.0  # Seconds for the new workers to serve, while ours also load the machine.
+READY_TIMEOUT_S = 10.0  # Seconds for the new controller to be ready, while ours is on standby.
+ABORT_TIMEOUT_S = 5.0  # Seconds for a failed new supervisor to release the data_dir.
+# Extra seconds after `drain` for a new supervisor that failed before that handover.
+ABORT_DRAIN_MARGIN_S = 10.0
 REASON_MAX = 500
 
 
@@ -74,7 +75,7 @@ class Upgrader:
         # once both have exited.
         self._exited_successor: Child | None = None
         self._worker_count = 0
-        # to the old supervisor, which may adopt our successor
+        # The channel to the old supervisor, which may adopt our successor.
         self.predecessor: Channel | None = None
 
     @property

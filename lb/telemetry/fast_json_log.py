@@ -74,7 +74,8 @@ class FastJsonFormatter:
         self._listeners: dict[str, bytes] = {}
         self._clients: dict[str, bytes] = {}
         self._fragments: dict[_FragmentKey, RouteFragment] = {}
-        self._last: dict[str, RouteFragment] = {}  # by backend; most requests end like the previous one
+        # The last fragment for each backend; most requests end like the previous one.
+        self._last: dict[str, RouteFragment] = {}
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return a line for each record, or b"" for a record that needs the slow path."""

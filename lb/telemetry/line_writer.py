@@ -25,7 +25,8 @@ from time import monotonic
 
 from lb.support.linux import is_journal_stream
 
-QUEUE_CHUNKS_MAX = 1_024  # of up to PIPE_BUF bytes each, so 4 MiB for a stalled reader
+# Maximum queued chunks. Each has up to PIPE_BUF bytes, so a stalled reader costs 4 MiB.
+QUEUE_CHUNKS_MAX = 1_024
 CLOSE_TIMEOUT_S = 1.0  # how long `close` waits for the thread to flush its queue
 REOPEN_RETRY_S = 10.0
 FILE_MODE = 0o640

@@ -48,9 +48,9 @@ HISTOGRAM_SLOTS = SUM + 1
 
 SLOTS_MAX = 262_144
 MEMORY_BYTES = 32 * 1024 * 1024  # sparse, so untouched pages cost nothing
-TEXT_BYTES_MAX = 2_048  # for one series' name and labels
+TEXT_BYTES_MAX = 2_048  # Maximum bytes for one series' name and labels.
 REMOVED_TTL_S = 600.0  # maximum time to keep a removed object's series before reuse
-SWEEP_BATCH_MAX = 512  # per sweep, so that requests are not delayed
+SWEEP_BATCH_MAX = 512  # Each sweep is limited to this many items, so that requests are not delayed.
 COPY_ATTEMPTS_MAX = 5
 
 FORMAT = 1

@@ -121,7 +121,7 @@ class BackendExchange(ClientExchange):
 
     @abstractmethod
     def on_backend_failure(self, failure: Failure, detail: str) -> None:
-        """Report a failed attempt. It passes through the response stages to `fail_attempt`."""
+        """Report a failed attempt. It passes through the response filters to `fail_attempt`."""
 
     @abstractmethod
     def enable_tcp_keepalive(self) -> None:

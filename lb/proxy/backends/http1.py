@@ -115,7 +115,7 @@ class BackendConnection(BackendStream):
         self._phase = _IDLE
         self._buffer = b""
         self._body: BodyReader | None = None
-        # the last response's, reused if the next is identical
+        # The last response's headers are reused if the next ones are identical.
         self._head: ResponseHead | None = None
         self._poll = select.poll()
         self._splice: Splice | None = None  # active while the kernel relays the response body

@@ -63,7 +63,7 @@ PING_AFTER_S: Final = 330.0
 # A connection is presumed dead if it has been silent for this long since its first unanswered
 # write, and a request on it has been abandoned. Not Final: tests patch it.
 PRESUMED_DEAD_S = 3.0
-INTERIM_BYTES_MAX: Final = 128 * 1024  # of the 1xx responses that are forwarded for one request
+INTERIM_BYTES_MAX: Final = 128 * 1024  # Maximum bytes of 1xx responses that are forwarded for one request.
 COALESCE_BYTES: Final = 4096  # bytes of a response that are queued at a time for a slow client
 HEAD_BYTES_SAFE: Final = 4096  # Request headers up to this many bytes skip the size check.
 HEAD_BYTES_TYPICAL_MAX: Final = 8192  # bytes accepted by most backends that advertise no limit

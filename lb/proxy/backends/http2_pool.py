@@ -74,7 +74,7 @@ class Http2Pool(Pool):
         self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
     ) -> None:
         self._connections: list[Http2BackendConnection] = []
-        self._waiters: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
+        self._waiters: dict[StreamWaiter, None] = {}  # There are at most CONNECTS_MAX waiters.
         self._connecting: set[Http2ConnectAttempt] = set()
         self._head_max = HEAD_BYTES_MAX, 0.0  # header size limit, and when it expires
         self.resets_max = resets.RESETS_MAX  # RST_STREAM limit per connection

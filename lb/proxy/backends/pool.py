@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 CONNECTS_MAX: Final = 1024  # pending connections per endpoint
 LIFETIME_S: Final = 600.0
-LIFETIME_JITTER: Final = 0.2  # so that connections do not all expire together
+LIFETIME_JITTER: Final = 0.2  # This fraction of jitter keeps connections from all expiring together.
 WARN_INTERVAL_S: Final = 60.0  # minimum interval between repeats of a warning
 
 

@@ -144,7 +144,7 @@ class BufferedBody(RequestBody):
 
 
 class BufferedResponse(ResponseFilter):
-    """A response stage that buffers what the client cannot accept yet, to free the backend."""
+    """A response filter that buffers what the client cannot accept yet, to free the backend."""
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
 
@@ -209,7 +209,7 @@ class BufferedResponse(ResponseFilter):
                 self._exchange.resume_backend()
 
     def _preceding_filters(self) -> list[ResponseFilter]:
-        """Return the stages between this one and the backend, nearest first."""
+        """Return the filters between this one and the backend, nearest first."""
         filters = self._exchange.filters
         return [*reversed(filters[: filters.index(self)])]
 

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 # Limits per instance, divided equally among its workers.
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
 DISK_BYTES_MAX: Final = 4 * 1024**3
-FILES_MAX: Final = 64  # per worker; each file queues at most one job, plus its close
+FILES_MAX: Final = 64  # Maximum files per worker. Each file queues at most one job, plus its close.
 PENDING_WRITE_MAX: Final = 1024**2  # bytes per message that are waiting to be written to disk
 READ_BYTES: Final = 256 * 1024  # size of one disk read
 DISK_RESERVE_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs

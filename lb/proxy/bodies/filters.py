@@ -1,12 +1,12 @@
 """
-The response pipeline: a chain of stages between backend and client, which is usually empty.
+The response pipeline: a chain of filters between backend and client, which is usually empty.
 
-The order is cache, X-Accel-Redirect, plugins, response buffering. A tunnel is the only stage in its
-chain. Backend events go to the first stage. Each stage passes them to its `next_filter`, possibly
+The order is cache, X-Accel-Redirect, plugins, response buffering. A tunnel is the only filter in its
+chain. Backend events go to the first filter. Each filter passes them to its `next_filter`, possibly
 modified or delayed, and the last passes them to the exchange, which sends them to the client.
 
 The chain is the only record of what needs to inspect a body. If it is empty, the body can be
-spliced, so a stage that is finished removes itself with `FilterExchange.remove_filter`.
+spliced, so a filter that is finished removes itself with `FilterExchange.remove_filter`.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from lb.proxy.backends.endpoint import QueuedExchange
 
 
 class ResponseFilter:
-    """The base class for stages. By default it passes everything on unchanged."""
+    """The base class for filters. By default it passes everything on unchanged."""
 
     __slots__ = ("next_filter",)
 
-    next_filter: ResponseFilter | FilterExchange  # the next stage towards the client
+    next_filter: ResponseFilter | FilterExchange  # the next filter towards the client
 
     # Events from the backend.
 
@@ -62,24 +62,24 @@ class ResponseFilter:
         """Notify the backend that a tunnel is being closed."""
 
     def needs_response(self) -> bool:
-        """Whether this stage, as the first one, needs the response even if the client has gone."""
+        """Whether this filter, as the first one, needs the response even if the client has gone."""
         return False
 
     def outlive_client(self) -> bool:
         """Handle the client's disconnect. Return True if the request continues without it."""
         return False
 
-    # Backpressure from the client. The last stage is called first.
+    # Backpressure from the client. The last filter is called first.
 
     def pause(self) -> bool:
-        """Handle a slow client. Return True if this stage buffers the data that keeps arriving."""
+        """Handle a slow client. Return True if this filter buffers the data that keeps arriving."""
         return False
 
     def on_fetch_paused(self) -> None:
         """Handle a pause before the final response, because the client does not read 1xx ones."""
 
     def resume(self) -> bool:
-        """Handle the client catching up. Return True if this stage will resume the backend."""
+        """Handle the client catching up. Return True if this filter will resume the backend."""
         return False
 
     def close(self) -> None:
@@ -96,7 +96,7 @@ class FilterExchange(QueuedExchange):
     first_miss_at: float
     coalesced_waits: int
 
-    # The response filter chain, and the methods that its last stage calls.
+    # The response filter chain, and the methods that its last filter calls.
 
     def set_filters(self, *filters: ResponseFilter) -> None:
         """Replace the filter chain with `filters`, in that order."""
@@ -169,7 +169,7 @@ class FilterExchange(QueuedExchange):
 
     @abstractmethod
     def respond(self, reply: Reply) -> None:
-        """Send a local reply through the response stages, which ends the request."""
+        """Send a local reply through the response filters, which ends the request."""
 
     @abstractmethod
     def serve_locally(self, origin: BackendStream) -> None:
@@ -220,7 +220,7 @@ class FilterExchange(QueuedExchange):
 
     @abstractmethod
     def detach_client(self) -> None:
-        """Continue without the client, the plugins' response hooks and all stages but the first."""
+        """Continue without the client, the plugins' response hooks and all filters but the first."""
 
     @abstractmethod
     def replace_request_head(self, head: RequestHead) -> None:

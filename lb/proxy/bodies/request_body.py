@@ -51,7 +51,7 @@ class RequestBody:
         self.is_last_chunk = False  # The data being sent to the backend ends the body.
         self.replayable = True  # Every byte received is still retained.
         self.collecting = fields.chunked and not fields.trailer  # Trailers require chunking.
-        self.trailers = b""  # to forward with the body
+        self.trailers = b""  # The trailers to forward with the body.
 
     def add(self, payload: BytesLike, *, end_stream: bool) -> None:
         """Append body bytes. `end_stream` means that the body is now complete."""

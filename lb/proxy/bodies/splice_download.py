@@ -17,8 +17,9 @@ from typing import Final
 from lb.proxy.bodies.splice_upload import FLAGS, PIPE_BYTES, close_fds, make_pipe, socket_fd
 
 DOWNLOAD_SPLICE_MIN: Final = PIPE_BYTES  # minimum number of body bytes remaining
-SPLICES_MAX: Final = 64  # per process, at four file descriptors each; other bodies are copied
-ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
+# Maximum splices per process, at four file descriptors each. Other bodies are copied.
+SPLICES_MAX: Final = 64
+ROUNDS_MAX: Final = 2  # Maximum rounds per event loop iteration, for fairness to other connections.
 
 
 class Splice:

@@ -50,7 +50,7 @@ class BackgroundFetches:
 
 class BackgroundSink(ResponseFilter):
     """
-    The stage that follows the cache in a background fetch. It discards the response.
+    The filter that follows the cache in a background fetch. It discards the response.
 
     A request whose client disconnected is logged when its fetch ends, with the status that it had
     at the disconnect.

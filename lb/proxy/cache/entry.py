@@ -276,7 +276,7 @@ class CachedBodyStream(LocalOrigin):
 
     def __init__(self, entry: CacheEntry, store: CacheStore) -> None:
         super().__init__()
-        self._entry: CacheEntry | None = entry  # until `send_request`
+        self._entry: CacheEntry | None = entry  # The entry is held until `send_request`.
         self._store = store
         self._paused = False
         self._reader: EntryReader | None = None

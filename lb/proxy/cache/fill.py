@@ -1,4 +1,4 @@
-"""Response stages that update the cache: storing, revalidation, stale-if-error and invalidation."""
+"""Response filters that update the cache: storing, revalidation, stale-if-error and invalidation."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ TOO_MANY_REQUESTS: Final = 429
 BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
-THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
+THROTTLED_S_MAX: Final = 0.5  # Maximum seconds for which a recording may follow the pace of its client.
 HIT_FOR_PASS_S: Final = 120.0  # how long coalescing is disabled after an uncacheable response
 FAILURE_PASS_S: Final = 1.0  # how long coalescing is disabled after a failure
 
@@ -114,7 +114,7 @@ class CacheFill(ResponseFilter):
     ) -> None:
         self._cache = cache
         self._exchange = exchange
-        self._request = exchange.outgoing_head  # with the client's own conditional headers
+        self._request = exchange.outgoing_head  # This request includes the client's own conditional headers.
         if stale is not None and stale.validators:
             exchange.replace_request_head(_revalidation_request(self._request, stale))
         self._lines = exchange.forwarded_header_lines()
@@ -133,7 +133,8 @@ class CacheFill(ResponseFilter):
         self._pinned = 0  # bytes of `_buffered` that count as pinned, because the client is behind
         self._granted = 0  # bytes of `_pinned` that are within the protected share
         self._throttled = False  # The backend has had to wait for the client.
-        self._timer: asyncio.TimerHandle | None = None  # runs for THROTTLED_S_MAX from then
+        # This timer runs for THROTTLED_S_MAX after throttling starts.
+        self._timer: asyncio.TimerHandle | None = None
         self._write_paused = False
         self._ended = False  # The response has ended, but the client has not received all of it.
         self._reader: EntryReader | None = None  # replaces `_read_ahead` once the entry is complete

@@ -77,7 +77,7 @@ from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
-REQUESTS_MAX: Final = 1000  # per connection
+REQUESTS_MAX: Final = 1000  # Maximum requests per connection.
 LINGER_S = 2.0  # a lingering close ends after this long without input
 LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent everything
 DISCONNECT_POLL_S: Final = 0.5  # interval for polling for a disconnect while reading is paused

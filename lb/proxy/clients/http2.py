@@ -49,18 +49,18 @@ from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 if TYPE_CHECKING:
     from lb.proxy.exchange_interface import ClientExchange
 
-STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
-TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
+STREAM_BYTES: Final = 2048  # Bytes of memory for the objects of a stream that waits for its client.
+TIGHT_WRITE_BYTES: Final = 32 * 1024  # Bytes written at a time while the budget is tight.
 PARSE_BATCH_BYTES: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
-PING_AFTER_S: Final = 60.0  # of silence with open streams before a PING is sent
-GOAWAY_DELAY_S: Final = 1.0  # wait for a moment without open streams before each GOAWAY
-FINAL_GOAWAY_S: Final = 10.0  # from the shutdown notice until new streams are refused
+PING_AFTER_S: Final = 60.0  # Seconds of silence with open streams before a PING is sent.
+GOAWAY_DELAY_S: Final = 1.0  # Seconds to wait for a moment without open streams before each GOAWAY.
+FINAL_GOAWAY_S: Final = 10.0  # Seconds from the shutdown notice until new streams are refused.
 # The SETTINGS fingerprint of Python's `h2`, which cannot continue after a GOAWAY. It explicitly
 # sends the defaults of HEADER_TABLE_SIZE, INITIAL_WINDOW_SIZE and MAX_FRAME_SIZE.
 PYTHON_H2_SETTINGS: Final = ((1, 4096), (4, 65535), (5, 16384))
 HOLD_S: Final = 2.0  # While draining, such a client's new requests are held for this long.
 HOLD_EVERY_S: Final = 10.0  # interval between those holds
-SETTLE_S: Final = 0.5  # time for it to finish sending requests; a partial one would be lost
+SETTLE_S: Final = 0.5  # Seconds for the client to finish sending requests; a partial one would be lost.
 FRAGILE_DRAIN_S: Final = 45.0  # how long to keep trying: longer than the usual drain of an upgrade
 CLOSE_WAIT_S: Final = 2.0  # time for the client to close after the final GOAWAY
 # Silence after a complete response before an unfinished request is reset. More of the request may
@@ -70,7 +70,7 @@ RESET_DELAY_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
 # A reset costs one token of `RESET_RATE_LIMIT` at first, and nothing once its request has run for this
 # long: from then on the limit on concurrent streams keeps the rate down.
 RAPID_RESET_S: Final = 0.1
-CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `CONTROL_RATE_LIMIT`
+CONTROL_COST: Final = 0.05  # The cost of a SETTINGS or PING frame, in tokens of `CONTROL_RATE_LIMIT`.
 LONG_HEAD_COST: Final = 10.0
 
 
@@ -93,7 +93,7 @@ class ClientMemoryAccount(MemoryAccount):
 
     def __init__(self, now: float) -> None:
         super().__init__(now)
-        self.connection: Http2Connection | None = None  # while it is open
+        self.connection: Http2Connection | None = None  # The connection is set while it is open.
 
     def measure_memory(self) -> int:
         return 0 if self.connection is None else self.connection.recount_memory()

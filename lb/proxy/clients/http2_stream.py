@@ -77,7 +77,7 @@ class Http2Stream(Client):
         self._body: BodyReader | None = None  # the response body
         self._response_done = False  # The end of the response is written or queued.
         self._sent = self._connection_sent = 0  # body bytes when the stall timeout last started
-        self.header_bytes = self.body_bytes = 0  # of the request, as charged to the budget
+        self.header_bytes = self.body_bytes = 0  # The request's bytes, as charged to the budget.
         self.is_shed = False
         self._queued_estimate = 0  # upper bound on the queued response bytes
         self.still_sending = False  # More of the request body has arrived and was discarded.

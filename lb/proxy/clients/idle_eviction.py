@@ -24,8 +24,9 @@ from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.deadlines import HasDeadline
 from lb.proxy.sockets.tls import TlsTransport
 
-NETWORK_IDLE_MIN: Final = 16  # A network loses keep-alive connections only if it holds this many,
-NETWORK_IDLE_DIVISOR: Final = 4  # and at least 1/NETWORK_IDLE_DIVISOR of all idle connections.
+NETWORK_IDLE_MIN: Final = 16  # A network loses keep-alive connections only if it holds at least this many.
+# The network must also hold at least 1/NETWORK_IDLE_DIVISOR of all idle connections.
+NETWORK_IDLE_DIVISOR: Final = 4
 EVICTIONS_PER_TICK: Final = 256
 _TCP_INFO_BYTES: Final = 28
 _QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length

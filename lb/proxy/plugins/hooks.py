@@ -226,7 +226,7 @@ class PluginHooks(ResponseFilter):
             self._exchange.worker.buffer_budget += sum(len(payload) for payload, _ in early)
         return early
 
-    # Called by `Exchange` and the previous response stage.
+    # Called by `Exchange` and the previous response filter.
 
     @property
     def claimed(self) -> tuple[str, ...]:

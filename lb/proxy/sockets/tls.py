@@ -140,7 +140,7 @@ class TlsTransport(asyncio.Transport):
         self._close_notify_sent = False  # We have sent close_notify.
         self._eof_seen = False  # The peer has sent close_notify or FIN.
         self._error: Exception | None = None
-        self.deadline = NEVER  # for the handshake
+        self.deadline = NEVER  # The deadline for the handshake.
         self.client_certificate: ClientCertificate | None = None  # set if the client presented one
 
     # Called by the event loop.

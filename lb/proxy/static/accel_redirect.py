@@ -30,7 +30,7 @@ from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
-WARN_INTERVAL_S: Final = 60.0  # per route, status and worker
+WARN_INTERVAL_S: Final = 60.0  # Minimum seconds between warnings for one route, status and worker.
 
 
 class InternalRoute:

@@ -40,16 +40,18 @@ from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_
 
 log = logging.getLogger(__name__)
 
-THREADS_MAX: Final = 4  # per directory, because another directory's disk may be faster
+# Maximum threads per directory. Each has its own, because another directory's disk may be faster.
+THREADS_MAX: Final = 4
 ENTRIES_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
 NAME_CACHED_MAX: Final = 256  # longest missing name that is cached, in characters
 # Limits per worker, divided equally among its directories.
 MEMORY_BYTES_MAX: Final = 32 * 1024**2
-OPEN_MAX: Final = 256  # open files
+OPEN_MAX: Final = 256  # Maximum number of open files.
 
 CACHED_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
 HASHED_BYTES_MAX: Final = 8 * 1024**2  # largest file whose ETag is a hash of all its content
-UNDATED_HASHED_BYTES_MAX: Final = 256 * 1024**2  # the same for a file with a placeholder mtime
+# Replaces HASHED_BYTES_MAX for a file with a placeholder mtime.
+UNDATED_HASHED_BYTES_MAX: Final = 256 * 1024**2
 _SAMPLES: Final = 8  # pieces of a larger file that its ETag covers
 _SAMPLE_BYTES: Final = 16 * 1024
 HASH_READ_BYTES: Final = 1024**2  # read size for hashing
@@ -61,7 +63,7 @@ _PLACEHOLDER_MTIME_MAX: Final = 315_619_200  # 1980: images and archives use dat
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
 _INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
-# ENXIO: socket
+# Opening a socket fails with ENXIO.
 _NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_INVALID_NAME)
 _REMOTE: Final = ("nfs", "cifs", "smb", "ceph", "9p", "afs", "fuse", "gluster", "lustre", "ocfs",
                   "gfs", "virtiofs", "beegfs", "autofs", "ncpfs", "coda", "orangefs")  # fmt: skip
@@ -191,7 +193,8 @@ class FileCache:
         self._missing: dict[str, MissingFile] = {}
         self._memory = self._open_files = 0
         self._hashes: dict[FileStamp, bytes] = {}
-        self._comparisons: dict[tuple[FileStamp, FileStamp], bool | None] = {}  # by original and copy
+        # Comparison results, keyed by the stamps of the original and the copy.
+        self._comparisons: dict[tuple[FileStamp, FileStamp], bool | None] = {}
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
         self._devices: dict[int, bool] = {}
         self._log_throttle = LogThrottle(60.0)

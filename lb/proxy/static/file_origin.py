@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
 
 PIECE_BYTES: Final = 128 * 1024  # size of one copied piece
-SENDFILE_BYTES: Final = 1024**2  # maximum for one sendfile(2) call
+SENDFILE_BYTES: Final = 1024**2  # Maximum bytes for one sendfile(2) call.
 # the kernel's readahead size, so one probed byte covers this range
 PROBED_BYTES: Final = 128 * 1024
 WARM_S: Final = 1.0  # how long data found in the page cache is assumed to stay there
 _UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # sendfile(2) is not supported
-ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
+ROUNDS_MAX: Final = 2  # Maximum rounds per event loop iteration, for fairness to other connections.
 
 
 class FileOrigin(LocalOrigin):

@@ -1,7 +1,7 @@
 """
 The request handler for a route's static files. Cached files are served without waiting.
 
-Responses pass through the same stages as a backend's. If a file does not exist, the request goes to
+Responses pass through the same filters as a backend's. If a file does not exist, the request goes to
 the route's upstream, or gets the fallback page, or gets a 404.
 """
 

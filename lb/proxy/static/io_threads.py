@@ -102,7 +102,8 @@ class OpenFile:
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self.cached_until: dict[int, float] = {}  # by offset: until when to assume it is in the page cache
+        # For each offset, the time until which its data is assumed to be in the page cache.
+        self.cached_until: dict[int, float] = {}
 
     def read(self, size: int, offset: int) -> bytes:
         """Read `size` bytes at `offset`, or fewer at the end of the file."""
