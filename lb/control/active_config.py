@@ -56,7 +56,7 @@ class ActiveConfig:
         """Return the next generation, reusing the serialised config if it is the same object."""
         after = ActiveConfig(loaded, self.generation + 1, self.path, since, undone)
         if loaded.config is self.loaded.config:
-            vars(after).update(plain_config=self.config_json, hash=self.hash)
+            vars(after).update(config_json=self.config_json, hash=self.hash)
         return after
 
     @cached_property
